@@ -251,15 +251,18 @@ def test_a_consumer_that_ends_amid_a_backlog_hands_over_in_order(
     wait_until(lambda: following.was_receiving, "the next one waits for its turn")
     active.signal(end)
     gate.touch()
-    first = 6 if end == signal.SIGTERM else 5
+    sent = [str(message.id) for message in messages]
     handed_over: list[str] = []
-    while len(handed_over) < len(messages) - first:
+    while sent[-1] not in handed_over:
         taken = following.take(500, timeout=PATIENCE)
         assert taken, "the rest of the backlog does not come"
         handed_over += [str(delivery.properties.message_id) for delivery in taken]
     following.close()
     partition.remove()
-    assert handed_over == [str(message.id) for message in messages[first:]]
+    first = sent.index(handed_over[0])
+    assert handed_over == sent[first:]
+    # A kill may come before the acks of what was handled: that is repeated, in its order.
+    assert first == 6 if end == signal.SIGTERM else first <= 5
 
 
 def test_what_ends_its_consumer_comes_to_an_end_in_a_partition_too(
