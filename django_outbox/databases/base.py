@@ -8,13 +8,11 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import cached_property, lru_cache, partial
-from operator import itemgetter
+from functools import cached_property
 from time import monotonic, sleep
-from typing import Any, ClassVar, NamedTuple, TypeAlias, TypeVar, assert_never
-from uuid import UUID, uuid4
+from typing import Any, ClassVar, NamedTuple, TypeVar
+from uuid import UUID
 
 from django.apps import apps
 from django.conf import settings
@@ -26,188 +24,38 @@ from django.db.models import Model, QuerySet
 
 from django_outbox.batches import (
     Batch,
-    Claimed,
-    Dead,
-    Expired,
     Limits,
-    Published,
-    Released,
-    Retry,
     Settlement,
 )
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import bounded
 from django_outbox.databases.bounded import Group, Question
-from django_outbox.databases.clock import as_aware, as_model_value
+from django_outbox.databases.claims import (
+    Dialect,
+    Fragment,
+    Lease,
+    blocked,
+    claimable,
+    claimed_rows,
+)
+from django_outbox.databases.clock import as_model_value
 from django_outbox.databases.connecting import refresh
 from django_outbox.databases.errors import is_lock_timeout, is_retryable
+from django_outbox.databases.settlements import (
+    EXPIRED,
+    FAILED,
+    PUBLISHED,
+    RELEASED,
+    Settled,
+)
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
     MessageInProgress,
 )
-from django_outbox.messages import Message
-from django_outbox.routing import Kind, Ordering, TopicSelection, pattern_regex
+from django_outbox.routing import Kind, Ordering
 
 logger = logging.getLogger("django_outbox.databases.base")
-
-# What a claim reads from the table, and the messages it becomes. On the relay's hot path.
-
-#: What a claim returns. JSON columns are asked for as text: the payload travels exactly as stored and is decoded
-#: by nobody on the way. ``unroutable_for`` is no column, but the seconds since ``unroutable_since``.
-CLAIMED_COLUMNS = (
-    "id",
-    "attempts",
-    "size",
-    "unroutable_for",
-    "message_id",
-    "payload",
-    "headers",
-    "created_at",
-    "topic",
-    "schema_version",
-    "aggregate_type",
-    "aggregate_id",
-    "sequence",
-    "correlation_id",
-    "causation_id",
-)
-
-
-def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
-    """The rows of a claim, sorted by id: RETURNING has no order."""
-    source = outbox_settings().source
-    claimed = []
-    for row in sorted(rows, key=itemgetter(0)):
-        (
-            row_id,
-            attempts,
-            size,
-            unroutable_for,
-            message_id,
-            payload,
-            headers,
-            created_at,
-            topic,
-            schema_version,
-            aggregate_type,
-            aggregate_id,
-            sequence,
-            correlation_id,
-            causation_id,
-        ) = row
-        message = Message(
-            id=message_id if type(message_id) is UUID else UUID(message_id),
-            body=payload,
-            topic=topic,
-            headers={} if headers == "{}" else json.loads(headers),
-            schema_version=schema_version,
-            aggregate_type=aggregate_type,
-            aggregate_id=aggregate_id,
-            sequence=sequence,
-            correlation_id=correlation_id,
-            causation_id=causation_id,
-            source=source,
-            created_at=as_aware(created_at),
-            attempt=attempts,
-        )
-        waited = None
-        if unroutable_for is not None and attempts > 1:  # else a time from before it was requeued
-            waited = timedelta(seconds=float(unroutable_for))
-        claimed.append(Claimed(row_id, attempts, size, message, waited))
-    return tuple(claimed)
-
-
-# What a claim and a settle write into the table, as plain values for every vendor. Pure.
-
-#: Characters of ``leased_by`` and of ``last_error`` that are kept.
-LEASED_BY_LENGTH = 100
-LAST_ERROR_LENGTH = 2000
-
-
-@dataclass(frozen=True, slots=True)
-class Lease:
-    """What a claim writes into the rows it takes."""
-
-    token: UUID
-    seconds: float
-    leased_by: str
-
-    @classmethod
-    def new(cls, duration: timedelta, leased_by: str) -> Lease:
-        """A lease with a token of its own."""
-        return cls(uuid4(), duration.total_seconds(), leased_by[:LEASED_BY_LENGTH])
-
-
-# What a settle writes, by what became of the messages; the lease ends with each.
-
-PUBLISHED = "status = 'published', published_at = {now}"
-RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
-EXPIRED = "status = 'discarded', last_error = 'it expired before it was sent'"
-#: Beside ``Failed``, whose fields are columns here. An unroutable message gets its attempt back, but for the
-#: first: by it the row holds its place in its aggregate. A time from before a requeue, which sets attempts to
-#: 0, is written over. In this order: MySQL may read what it has just set.
-FAILED = """
-last_error = reason,
-status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
-available_at = CASE WHEN delay IS NULL THEN available_at ELSE {due} END,
-unroutable_since = CASE
-    WHEN is_charged = 1 THEN unroutable_since
-    WHEN attempts > 1 THEN coalesce(unroutable_since, {now})
-    ELSE {now}
-END,
-attempts = CASE WHEN is_charged = 0 AND attempts > 1 THEN attempts - 1 ELSE attempts END
-"""
-
-
-class Failed(NamedTuple):
-    """A message whose attempt failed, as a settle writes it."""
-
-    row_id: int
-    delay: float | None
-    """Seconds until the next attempt; None: there is none, it is dead."""
-    reason: str
-    is_charged: int
-    """1; or 0 where the message is unroutable, which costs it no attempt."""
-
-
-@dataclass(slots=True)
-class Settled:
-    """The rows of one settle, by the statement that writes them."""
-
-    published: list[int] = field(default_factory=list)
-    released: list[int] = field(default_factory=list)
-    expired: list[int] = field(default_factory=list)
-    failed: list[Failed] = field(default_factory=list)
-
-    @classmethod
-    def of(cls, settlements: Mapping[int, Settlement]) -> Settled:
-        """Sort them, in row-id order: rows are locked in one order by everybody."""
-        settled = cls()
-        for row_id, settlement in sorted(settlements.items(), key=itemgetter(0)):
-            match settlement:
-                case Published():
-                    settled.published.append(row_id)
-                case Released():
-                    settled.released.append(row_id)
-                case Expired():
-                    settled.expired.append(row_id)
-                case Retry(delay, reason, _, is_charged):
-                    seconds = max(delay.total_seconds(), 0.0)
-                    failed = Failed(row_id, seconds, _storable(reason), int(is_charged))
-                    settled.failed.append(failed)
-                case Dead(reason):
-                    settled.failed.append(Failed(row_id, None, _storable(reason), 1))
-                case _ as never:
-                    assert_never(never)
-        return settled
-
-
-def _storable(reason: str) -> str:
-    """The reason as a text column takes it: bounded, without NUL and lone surrogates."""
-    text = reason[:LAST_ERROR_LENGTH].replace("\x00", "\ufffd")
-    return text.encode("utf-8", "replace").decode("utf-8")
-
 
 # The statements of a settle, where an UPDATE can return what it has changed.
 
@@ -228,123 +76,7 @@ RETURNING id
 """
 
 
-# Which rows a claim may take now, as SQL: one text for all databases, which differ in a few words.
-#
-# Order is kept within an aggregate. A *busy* row is pending and has been tried: in flight, backing off,
-# or left behind by a relay that died. A fresh row may go when its aggregate has no busy row, a busy row
-# only when it is its aggregate's first. A dead row of a topic that blocks makes its aggregate busy too.
-#
-# An *unroutable* row may wait for its queue for a day, and holds back only its own topic in the aggregate. To
-# tell it apart, each busy row has to be read, and not just its index: a claim does so only while the relay
-# knows of any (``Limits.unroutable_apart``), and else holds back too much.
-
-#: A piece of SQL and its parameters, in their order.
-Fragment: TypeAlias = tuple[str, tuple[Any, ...]]
-
-EVERYTHING: Fragment = ("TRUE", ())
-NOTHING: Fragment = ("FALSE", ())
-
-
-def of_kinds(kinds: Iterable[str]) -> str:
-    """The condition of the rows that a relay takes at all."""
-    return f"kind IN ({', '.join(map(repr, kinds))})"
-
-
-@dataclass(frozen=True, slots=True)
-class Dialect:
-    """The words in which the databases differ here."""
-
-    now: str
-    matches: str
-    """Whether a topic matches a regular expression, minding case whatever the column's collation."""
-    seconds_until_due: str
-    """The seconds until ``available_at``."""
-    due: str
-    """The time that lies ``delay`` seconds ahead."""
-    once: str = "AS MATERIALIZED"
-    """Makes the database compute a common table expression once."""
-    hint: str = ""
-    """Makes it look values up in a subquery's result instead of running the subquery for each row."""
-    busy_index: str = ""
-    due_index: str = ""
-    """Make it read the busy and the due rows through their index, whatever its statistics say."""
-    among: str = ""
-    """Whether the id is in a JSON list, the only parameter."""
-    failed: str = ""
-    """A SELECT of the fields of ``Failed`` and of ``token``; the parameters are that and a JSON list of rows."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClaimRule:
-    """A WITH clause, which may be empty, and the condition that uses it: apart from due times."""
-
-    with_busy: Fragment
-    condition: Fragment
-
-
-# Served by the index on busy rows, which are few. Its shape matters: as sets that are computed once a
-# claim and looked up by hash, the rule costs the same whatever waits. As a join or as NOT EXISTS the
-# planner may try each waiting row against each busy one: minutes instead of milliseconds.
-_BUSY = """
-WITH busy {once} (
-    SELECT aggregate_type, aggregate_id, min(id) AS head
-    FROM ({held}) AS held
-    GROUP BY aggregate_type, aggregate_id
-)
-"""
-_UNROUTABLE = """
-, unroutable {once} (
-    SELECT aggregate_type, aggregate_id, topic, min(id) AS head
-    FROM ({held}) AS held
-    GROUP BY aggregate_type, aggregate_id, topic
-)
-"""
-# The same rule from the other side, for people who ask what waits for what.
-_BLOCKED = """
-(status = 'pending' AND {relayed} AND aggregate_id <> '' AND NOT {unordered} AND CASE
-    WHEN attempts > 0 THEN id NOT IN (
-        SELECT {hint} min(id) FROM ({held}) AS held GROUP BY aggregate_type, aggregate_id)
-    AND id NOT IN (
-        SELECT {hint} min(id) FROM ({unroutable}) AS held
-        GROUP BY aggregate_type, aggregate_id, topic)
-    ELSE (aggregate_type, aggregate_id)
-        IN (SELECT {hint} aggregate_type, aggregate_id FROM ({held}) AS held)
-    OR (aggregate_type, aggregate_id, topic)
-        IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM ({unroutable}) AS held)
-END)
-"""
-# Whatever the kind: order is promised within an aggregate, and a relay that does not know a kind cannot tell
-# whether the next event may overtake it. What needs no order has no aggregate.
-_TRIED = """
-SELECT aggregate_type, aggregate_id, {columns} FROM {table} {index}
-WHERE status = 'pending' AND attempts > 0 AND aggregate_id <> '' AND NOT {unordered} {which}
-"""
-_DEAD = "FROM {table} WHERE status = 'dead' AND aggregate_id <> '' AND {blocking}"
-_BLOCKING = f"UNION ALL SELECT aggregate_type, aggregate_id, id {_DEAD}"
-# A dead message that blocks holds back all topics: whatever waits in its aggregate, unroutable or not, keeps one
-# order there.
-_APART = "unroutable_since IS NOT NULL"
-_APART_FROM_DEAD = f"""
-{_APART} AND (aggregate_type, aggregate_id)
-    NOT IN (SELECT {{hint}} aggregate_type, aggregate_id {_DEAD})
-"""
-# The kind comes last, by force of CASE: it is the last column, and where many rows wait for one, reading as
-# far as that in each of them makes a claim on PostgreSQL an eighth slower.
-_IN_ORDER = """
-CASE WHEN aggregate_id = '' OR {unordered} OR CASE
-    WHEN attempts > 0 THEN id IN (SELECT {hint} head FROM busy) {or_first_of_topic}
-    ELSE (aggregate_type, aggregate_id)
-        NOT IN (SELECT {hint} aggregate_type, aggregate_id FROM busy) {and_topic_is_free}
-END THEN {relayed} ELSE FALSE END
-"""
-_OR_FIRST_OF_TOPIC = "OR id IN (SELECT {hint} head FROM unroutable)"
-_AND_TOPIC_IS_FREE = """
-AND (aggregate_type, aggregate_id, topic)
-    NOT IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM unroutable)
-"""
-
-
-# When the next of these is due. Reads as far as the first one.
+# When the next claimable row is due. Reads as far as the first one.
 _NEXT_DUE = """
 {with_busy}
 SELECT {seconds} FROM {table} {due_index}
@@ -352,112 +84,6 @@ WHERE status = 'pending' AND {free}
 ORDER BY available_at, id
 LIMIT 1
 """
-
-
-@lru_cache(maxsize=256)
-def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
-    """The rows of the topics that are under no live lease and that order does not hold back."""
-    condition = f"(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
-    params: tuple[Any, ...] = ()
-    for selection in (limits.topics, limits.reachable):
-        chosen, chosen_params = selected(selection, dialect)
-        if (chosen, chosen_params) != EVERYTHING:
-            condition += f" AND {chosen}"
-            params += chosen_params
-    loose, loose_params = selected(limits.unordered, dialect)
-    relayed = of_kinds(limits.kinds)
-    if (loose, loose_params) == EVERYTHING:
-        return ClaimRule(("", ()), (f"{condition} AND {relayed}", params))
-    holding = partial(_holding, dialect, table, limits.unordered, limits.blocking)
-    apart = limits.unroutable_apart
-    condition += " AND " + _IN_ORDER.format(
-        unordered=loose,
-        hint=dialect.hint,
-        relayed=relayed,
-        or_first_of_topic=_OR_FIRST_OF_TOPIC.format(hint=dialect.hint) if apart else "",
-        and_topic_is_free=_AND_TOPIC_IS_FREE.format(hint=dialect.hint) if apart else "",
-    )
-    held, held_params = holding(is_unroutable=False if apart else None)
-    busy = _BUSY.format(once=dialect.once, held=held)
-    if apart:
-        unroutable, unroutable_params = holding(is_unroutable=True)
-        busy += _UNROUTABLE.format(once=dialect.once, held=unroutable)
-        held_params += unroutable_params
-    return ClaimRule((busy, held_params), (condition, params + loose_params))
-
-
-@lru_cache(maxsize=16)
-def blocked(
-    dialect: Dialect,
-    table: str,
-    unordered: TopicSelection,
-    blocking: TopicSelection,
-    kinds: tuple[str, ...],
-) -> Fragment:
-    """The pending rows, due or not, that order would hold back now; a condition for a WHERE."""
-    loose, loose_params = selected(unordered, dialect)
-    if (loose, loose_params) == EVERYTHING:
-        return NOTHING
-    held, held_params = _holding(dialect, table, unordered, blocking, is_unroutable=False)
-    unroutable, unroutable_params = _holding(
-        dialect, table, unordered, blocking, is_unroutable=True
-    )
-    condition = _BLOCKED.format(
-        unordered=loose,
-        hint=dialect.hint,
-        relayed=of_kinds(kinds),
-        held=held,
-        unroutable=unroutable,
-    )
-    return condition, loose_params + 2 * (held_params + unroutable_params)
-
-
-def _holding(
-    dialect: Dialect,
-    table: str,
-    unordered: TopicSelection,
-    blocking: TopicSelection,
-    *,
-    is_unroutable: bool | None,
-) -> Fragment:
-    """The rows that may hold others of their aggregate back; None: whether unroutable or not."""
-    loose, params = selected(unordered, dialect)
-    dead, dead_params = selected(blocking, dialect)
-    is_blocking = (dead, dead_params) != NOTHING
-    which = ""
-    if is_unroutable is not None:
-        apart = _APART
-        if is_blocking:
-            apart = _APART_FROM_DEAD.format(table=table, blocking=dead, hint=dialect.hint)
-            params += dead_params
-        which = f"AND {apart}" if is_unroutable else f"AND NOT ({apart})"
-    columns = "topic, id" if is_unroutable else "id"
-    held = _TRIED.format(
-        table=table, columns=columns, index=dialect.busy_index, unordered=loose, which=which
-    )
-    if is_unroutable or not is_blocking:
-        return held, params
-    return f"{held} {_BLOCKING.format(table=table, blocking=dead)}", params + dead_params
-
-
-def selected(selection: TopicSelection, dialect: Dialect) -> Fragment:
-    """A condition that is true for rows whose topic is in the selection.
-
-    One of the constants where it is everything or nothing, so that a condition can be left out.
-    """
-    if selection.is_everything:
-        return EVERYTHING
-    if selection.is_nothing:
-        return NOTHING
-    branches = " ".join(
-        f"WHEN {dialect.matches} THEN {_truth(chosen)}" for _pattern, chosen in selection.rules
-    )
-    patterns = tuple(pattern_regex(pattern) for pattern, _chosen in selection.rules)
-    return f"CASE {branches} ELSE {_truth(selection.default)} END", patterns
-
-
-def _truth(value: bool) -> str:
-    return "TRUE" if value else "FALSE"
 
 
 #: How often a transaction of ours is run before its deadlock or lock time-out is the caller's.

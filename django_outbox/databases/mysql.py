@@ -22,26 +22,19 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.batches import Limits
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
-    CLAIMED_COLUMNS,
-    EXPIRED,
-    FAILED,
     NEW_COLUMNS,
-    PUBLISHED,
-    RELEASED,
     Database,
-    Dialect,
-    Fragment,
     Inserted,
-    Lease,
     NewMessage,
-    Settled,
     chunks,
     inserted,
     message_chunks,
     processed_row,
 )
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
+from django_outbox.databases.settlements import EXPIRED, FAILED, PUBLISHED, RELEASED, Settled
 from django_outbox.exceptions import EffectUndone
 from django_outbox.routing import Kind
 

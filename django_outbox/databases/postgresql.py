@@ -20,14 +20,11 @@ from django_outbox.batches import Limits
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
-    CLAIMED_COLUMNS,
     INBOX_LOCK_TIMEOUT,
     NEW_COLUMNS,
     SETTLED,
     Database,
-    Dialect,
     Inserted,
-    Lease,
     NewMessage,
     WorkListener,
     chunks,
@@ -35,6 +32,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
 from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import (
     leads_to_server,

@@ -14,19 +14,17 @@ from django.db import connections
 
 from django_outbox.batches import Limits
 from django_outbox.databases.base import (
-    CLAIMED_COLUMNS,
     NEW_COLUMNS,
     SETTLED,
     Database,
-    Dialect,
     Inserted,
-    Lease,
     NewMessage,
     chunks,
     inserted,
     message_chunks,
     processed_row,
 )
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
 from django_outbox.databases.clock import as_stored
 
 if TYPE_CHECKING:

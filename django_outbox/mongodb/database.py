@@ -32,26 +32,21 @@ from django_outbox.batches import Limits
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
-    CLAIMED_COLUMNS,
-    EVERYTHING,
     INBOX_LOCK_TIMEOUT,
     NEW_COLUMNS,
     TRANSACTION_ATTEMPTS,
     Database,
-    Dialect,
-    Failed,
-    Fragment,
     Inserted,
-    Lease,
     NewMessage,
-    Settled,
     inserted,
     processed_row,
 )
 from django_outbox.databases.bounded import Group, Question
 from django_outbox.databases.capturing import log_class
+from django_outbox.databases.claims import CLAIMED_COLUMNS, EVERYTHING, Dialect, Fragment, Lease
 from django_outbox.databases.clock import as_aware, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
+from django_outbox.databases.settlements import Failed, Settled
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.mongodb.documents import STATE, defaults, take_numbers
 from django_outbox.mongodb.order import BusyAggregates, selected

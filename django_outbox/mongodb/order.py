@@ -1,4 +1,4 @@
-"""The claim's rule of order as conditions of querysets: databases/base.py has it as SQL, and says why.
+"""The claim's rule of order as conditions of querysets: databases/claims.py has it as SQL, and says why.
 
 What an aggregate waits for is read first and stands in the condition as values: MongoDB would join a subquery
 to every message that waits.

@@ -22,7 +22,7 @@ from django.db import Error as DatabaseError
 
 import django_outbox
 from django_outbox.databases import Database
-from django_outbox.databases.base import LEASED_BY_LENGTH
+from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.models import RelayProcess

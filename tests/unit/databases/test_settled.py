@@ -3,7 +3,8 @@ from __future__ import annotations
 from datetime import timedelta
 
 from django_outbox.batches import Dead, Published, Released, Retry
-from django_outbox.databases.base import LAST_ERROR_LENGTH, Failed, Lease, Settled
+from django_outbox.databases.claims import Lease
+from django_outbox.databases.settlements import LAST_ERROR_LENGTH, Failed, Settled
 
 
 def test_settlements_are_sorted_by_their_statement_and_by_row() -> None:

@@ -1,0 +1,326 @@
+"""Which rows a claim may take, as one SQL text for all databases, and the messages that they become.
+
+Order is kept within an aggregate. A *busy* row is pending and has been tried: in flight, backing off,
+or left behind by a relay that died. A fresh row may go when its aggregate has no busy row, a busy row
+only when it is its aggregate's first. A dead row of a topic that blocks makes its aggregate busy too.
+
+An *unroutable* row may wait for its queue for a day, and holds back only its own topic in the aggregate. To
+tell it apart, each busy row has to be read, and not just its index: a claim does so only while the relay
+knows of any (``Limits.unroutable_apart``), and else holds back too much.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import lru_cache, partial
+from operator import itemgetter
+from typing import Any, TypeAlias
+from uuid import UUID, uuid4
+
+from django_outbox.batches import (
+    Claimed,
+    Limits,
+)
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.clock import as_aware
+from django_outbox.messages import Message
+from django_outbox.routing import TopicSelection, pattern_regex
+
+#: A piece of SQL and its parameters, in their order.
+Fragment: TypeAlias = tuple[str, tuple[Any, ...]]
+
+EVERYTHING: Fragment = ("TRUE", ())
+NOTHING: Fragment = ("FALSE", ())
+
+
+def of_kinds(kinds: Iterable[str]) -> str:
+    """The condition of the rows that a relay takes at all."""
+    return f"kind IN ({', '.join(map(repr, kinds))})"
+
+
+@dataclass(frozen=True, slots=True)
+class Dialect:
+    """The words in which the databases differ here."""
+
+    now: str
+    matches: str
+    """Whether a topic matches a regular expression, minding case whatever the column's collation."""
+    seconds_until_due: str
+    """The seconds until ``available_at``."""
+    due: str
+    """The time that lies ``delay`` seconds ahead."""
+    once: str = "AS MATERIALIZED"
+    """Makes the database compute a common table expression once."""
+    hint: str = ""
+    """Makes it look values up in a subquery's result instead of running the subquery for each row."""
+    busy_index: str = ""
+    due_index: str = ""
+    """Make it read the busy and the due rows through their index, whatever its statistics say."""
+    among: str = ""
+    """Whether the id is in a JSON list, the only parameter."""
+    failed: str = ""
+    """A SELECT of the fields of ``Failed`` and of ``token``; the parameters are that and a JSON list of rows."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRule:
+    """A WITH clause, which may be empty, and the condition that uses it: apart from due times."""
+
+    with_busy: Fragment
+    condition: Fragment
+
+
+# Served by the index on busy rows, which are few. Its shape matters: as sets that are computed once a
+# claim and looked up by hash, the rule costs the same whatever waits. As a join or as NOT EXISTS the
+# planner may try each waiting row against each busy one: minutes instead of milliseconds.
+_BUSY = """
+WITH busy {once} (
+    SELECT aggregate_type, aggregate_id, min(id) AS head
+    FROM ({held}) AS held
+    GROUP BY aggregate_type, aggregate_id
+)
+"""
+_UNROUTABLE = """
+, unroutable {once} (
+    SELECT aggregate_type, aggregate_id, topic, min(id) AS head
+    FROM ({held}) AS held
+    GROUP BY aggregate_type, aggregate_id, topic
+)
+"""
+# The same rule from the other side, for people who ask what waits for what.
+_BLOCKED = """
+(status = 'pending' AND {relayed} AND aggregate_id <> '' AND NOT {unordered} AND CASE
+    WHEN attempts > 0 THEN id NOT IN (
+        SELECT {hint} min(id) FROM ({held}) AS held GROUP BY aggregate_type, aggregate_id)
+    AND id NOT IN (
+        SELECT {hint} min(id) FROM ({unroutable}) AS held
+        GROUP BY aggregate_type, aggregate_id, topic)
+    ELSE (aggregate_type, aggregate_id)
+        IN (SELECT {hint} aggregate_type, aggregate_id FROM ({held}) AS held)
+    OR (aggregate_type, aggregate_id, topic)
+        IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM ({unroutable}) AS held)
+END)
+"""
+# Whatever the kind: order is promised within an aggregate, and a relay that does not know a kind cannot tell
+# whether the next event may overtake it. What needs no order has no aggregate.
+_TRIED = """
+SELECT aggregate_type, aggregate_id, {columns} FROM {table} {index}
+WHERE status = 'pending' AND attempts > 0 AND aggregate_id <> '' AND NOT {unordered} {which}
+"""
+_DEAD = "FROM {table} WHERE status = 'dead' AND aggregate_id <> '' AND {blocking}"
+_BLOCKING = f"UNION ALL SELECT aggregate_type, aggregate_id, id {_DEAD}"
+# A dead message that blocks holds back all topics: whatever waits in its aggregate, unroutable or not, keeps one
+# order there.
+_APART = "unroutable_since IS NOT NULL"
+_APART_FROM_DEAD = f"""
+{_APART} AND (aggregate_type, aggregate_id)
+    NOT IN (SELECT {{hint}} aggregate_type, aggregate_id {_DEAD})
+"""
+# The kind comes last, by force of CASE: it is the last column, and where many rows wait for one, reading as
+# far as that in each of them makes a claim on PostgreSQL an eighth slower.
+_IN_ORDER = """
+CASE WHEN aggregate_id = '' OR {unordered} OR CASE
+    WHEN attempts > 0 THEN id IN (SELECT {hint} head FROM busy) {or_first_of_topic}
+    ELSE (aggregate_type, aggregate_id)
+        NOT IN (SELECT {hint} aggregate_type, aggregate_id FROM busy) {and_topic_is_free}
+END THEN {relayed} ELSE FALSE END
+"""
+_OR_FIRST_OF_TOPIC = "OR id IN (SELECT {hint} head FROM unroutable)"
+_AND_TOPIC_IS_FREE = """
+AND (aggregate_type, aggregate_id, topic)
+    NOT IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM unroutable)
+"""
+
+
+@lru_cache(maxsize=256)
+def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
+    """The rows of the topics that are under no live lease and that order does not hold back."""
+    condition = f"(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
+    params: tuple[Any, ...] = ()
+    for selection in (limits.topics, limits.reachable):
+        chosen, chosen_params = selected(selection, dialect)
+        if (chosen, chosen_params) != EVERYTHING:
+            condition += f" AND {chosen}"
+            params += chosen_params
+    loose, loose_params = selected(limits.unordered, dialect)
+    relayed = of_kinds(limits.kinds)
+    if (loose, loose_params) == EVERYTHING:
+        return ClaimRule(("", ()), (f"{condition} AND {relayed}", params))
+    holding = partial(_holding, dialect, table, limits.unordered, limits.blocking)
+    apart = limits.unroutable_apart
+    condition += " AND " + _IN_ORDER.format(
+        unordered=loose,
+        hint=dialect.hint,
+        relayed=relayed,
+        or_first_of_topic=_OR_FIRST_OF_TOPIC.format(hint=dialect.hint) if apart else "",
+        and_topic_is_free=_AND_TOPIC_IS_FREE.format(hint=dialect.hint) if apart else "",
+    )
+    held, held_params = holding(is_unroutable=False if apart else None)
+    busy = _BUSY.format(once=dialect.once, held=held)
+    if apart:
+        unroutable, unroutable_params = holding(is_unroutable=True)
+        busy += _UNROUTABLE.format(once=dialect.once, held=unroutable)
+        held_params += unroutable_params
+    return ClaimRule((busy, held_params), (condition, params + loose_params))
+
+
+@lru_cache(maxsize=16)
+def blocked(
+    dialect: Dialect,
+    table: str,
+    unordered: TopicSelection,
+    blocking: TopicSelection,
+    kinds: tuple[str, ...],
+) -> Fragment:
+    """The pending rows, due or not, that order would hold back now; a condition for a WHERE."""
+    loose, loose_params = selected(unordered, dialect)
+    if (loose, loose_params) == EVERYTHING:
+        return NOTHING
+    held, held_params = _holding(dialect, table, unordered, blocking, is_unroutable=False)
+    unroutable, unroutable_params = _holding(
+        dialect, table, unordered, blocking, is_unroutable=True
+    )
+    condition = _BLOCKED.format(
+        unordered=loose,
+        hint=dialect.hint,
+        relayed=of_kinds(kinds),
+        held=held,
+        unroutable=unroutable,
+    )
+    return condition, loose_params + 2 * (held_params + unroutable_params)
+
+
+def _holding(
+    dialect: Dialect,
+    table: str,
+    unordered: TopicSelection,
+    blocking: TopicSelection,
+    *,
+    is_unroutable: bool | None,
+) -> Fragment:
+    """The rows that may hold others of their aggregate back; None: whether unroutable or not."""
+    loose, params = selected(unordered, dialect)
+    dead, dead_params = selected(blocking, dialect)
+    is_blocking = (dead, dead_params) != NOTHING
+    which = ""
+    if is_unroutable is not None:
+        apart = _APART
+        if is_blocking:
+            apart = _APART_FROM_DEAD.format(table=table, blocking=dead, hint=dialect.hint)
+            params += dead_params
+        which = f"AND {apart}" if is_unroutable else f"AND NOT ({apart})"
+    columns = "topic, id" if is_unroutable else "id"
+    held = _TRIED.format(
+        table=table, columns=columns, index=dialect.busy_index, unordered=loose, which=which
+    )
+    if is_unroutable or not is_blocking:
+        return held, params
+    return f"{held} {_BLOCKING.format(table=table, blocking=dead)}", params + dead_params
+
+
+def selected(selection: TopicSelection, dialect: Dialect) -> Fragment:
+    """A condition that is true for rows whose topic is in the selection.
+
+    One of the constants where it is everything or nothing, so that a condition can be left out.
+    """
+    if selection.is_everything:
+        return EVERYTHING
+    if selection.is_nothing:
+        return NOTHING
+    branches = " ".join(
+        f"WHEN {dialect.matches} THEN {_truth(chosen)}" for _pattern, chosen in selection.rules
+    )
+    patterns = tuple(pattern_regex(pattern) for pattern, _chosen in selection.rules)
+    return f"CASE {branches} ELSE {_truth(selection.default)} END", patterns
+
+
+def _truth(value: bool) -> str:
+    return "TRUE" if value else "FALSE"
+
+
+#: Characters of ``leased_by`` that are kept.
+LEASED_BY_LENGTH = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """What a claim writes into the rows it takes."""
+
+    token: UUID
+    seconds: float
+    leased_by: str
+
+    @classmethod
+    def new(cls, duration: timedelta, leased_by: str) -> Lease:
+        """A lease with a token of its own."""
+        return cls(uuid4(), duration.total_seconds(), leased_by[:LEASED_BY_LENGTH])
+
+
+# What a claim reads from the table, and the messages it becomes. On the relay's hot path.
+
+#: What a claim returns. JSON columns are asked for as text: the payload travels exactly as stored and is decoded
+#: by nobody on the way. ``unroutable_for`` is no column, but the seconds since ``unroutable_since``.
+CLAIMED_COLUMNS = (
+    "id",
+    "attempts",
+    "size",
+    "unroutable_for",
+    "message_id",
+    "payload",
+    "headers",
+    "created_at",
+    "topic",
+    "schema_version",
+    "aggregate_type",
+    "aggregate_id",
+    "sequence",
+    "correlation_id",
+    "causation_id",
+)
+
+
+def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
+    """The rows of a claim, sorted by id: RETURNING has no order."""
+    source = outbox_settings().source
+    claimed = []
+    for row in sorted(rows, key=itemgetter(0)):
+        (
+            row_id,
+            attempts,
+            size,
+            unroutable_for,
+            message_id,
+            payload,
+            headers,
+            created_at,
+            topic,
+            schema_version,
+            aggregate_type,
+            aggregate_id,
+            sequence,
+            correlation_id,
+            causation_id,
+        ) = row
+        message = Message(
+            id=message_id if type(message_id) is UUID else UUID(message_id),
+            body=payload,
+            topic=topic,
+            headers={} if headers == "{}" else json.loads(headers),
+            schema_version=schema_version,
+            aggregate_type=aggregate_type,
+            aggregate_id=aggregate_id,
+            sequence=sequence,
+            correlation_id=correlation_id,
+            causation_id=causation_id,
+            source=source,
+            created_at=as_aware(created_at),
+            attempt=attempts,
+        )
+        waited = None
+        if unroutable_for is not None and attempts > 1:  # else a time from before it was requeued
+            waited = timedelta(seconds=float(unroutable_for))
+        claimed.append(Claimed(row_id, attempts, size, message, waited))
+    return tuple(claimed)
