@@ -32,6 +32,13 @@ class Limits:
     unroutable_apart: bool = False
     """Whether an unroutable message holds back only its own topic, and not its whole aggregate. It costs the
     claim something: ask for it while there are such messages."""
+    by_priority: bool = False
+    """Whether to take Django's tasks alone, the highest priority first."""
+
+    @property
+    def order(self) -> tuple[str, ...]:
+        """The columns by which rows are taken, as an index has them."""
+        return ("niceness", "available_at", "id") if self.by_priority else ("available_at", "id")
 
 
 @dataclass(frozen=True, slots=True)

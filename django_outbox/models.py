@@ -192,6 +192,8 @@ class OutboxMessage(models.Model):
     kind = models.CharField(
         _("kind"), max_length=20, default=Kind.EVENT.value, db_default=Kind.EVENT.value
     )
+    # Of Django's tasks alone: the priority, negated, since MariaDB 10.6 has no descending indexes.
+    niceness = models.SmallIntegerField(_("niceness"), null=True, blank=True, editable=False)
 
     objects = OutboxMessageQuerySet.as_manager()
 
@@ -213,6 +215,13 @@ class OutboxMessage(models.Model):
                 fields=["available_at", "id"],
                 where=Q(status="pending"),
                 mysql_fields=["status", "available_at", "id"],
+            ),
+            # The same for a relay that runs Django's tasks.
+            VendorIndex(
+                name="django_outbox_tasks",
+                fields=["niceness", "available_at", "id"],
+                where=Q(status="pending", niceness__isnull=False),
+                mysql_fields=["status", "niceness", "available_at", "id"],
             ),
             # The busy set: in flight, backing off, or left behind by a crashed relay.
             VendorIndex(

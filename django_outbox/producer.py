@@ -44,7 +44,7 @@ from django_outbox.exceptions import (
 from django_outbox.messages import HeaderValue
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.observers import carried_headers, is_observed
-from django_outbox.routing import EVENT_KINDS, Kind
+from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind
 from django_outbox.signals import message_enqueued
 from django_outbox.validation import (
     Aggregate,
@@ -58,6 +58,7 @@ from django_outbox.validation import (
     identifier_of,
     json_text,
     message_id_of,
+    niceness_of,
     schema_version_of,
     sequence_of,
     topic_of,
@@ -258,6 +259,7 @@ def _runs_commit_hooks(connection: BaseDatabaseWrapper) -> bool:
 _NO_DELAY = timedelta(0)
 _PENDING, _PUBLISHED = Status.PENDING.value, Status.PUBLISHED.value
 _EVENT, _DEBEZIUM = Kind.EVENT.value, Kind.DEBEZIUM.value
+_TASKS = f"{DJANGO_TASKS}."
 _PUBLISHED_AT_ONCE = (
     "Debezium publishes this topic, and does so at once. Leave it out, or have a relay publish the topic:"
     " 'published_by': 'relay' in its route."
@@ -367,6 +369,7 @@ def _prepared(
         size,
         index_tag,
         _DEBEZIUM if route.kind is Kind.DEBEZIUM else _EVENT,
+        niceness_of(payload) if topic.startswith(_TASKS) else None,
         available_at=due,
         delay=wait,
         is_fresh=message_id is None,
@@ -436,6 +439,7 @@ def _instance(
     message.unroutable_since = None
     message.index_tag = row.index_tag
     message.kind = row.kind
+    message.niceness = row.niceness
     return message
 
 

@@ -177,6 +177,12 @@ def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
     return text
 
 
+def niceness_of(call: Any) -> int:
+    """Where a call of one of Django's tasks stands among those that are due: the lowest goes first."""
+    priority = call.get("priority") if isinstance(call, dict) else None
+    return -priority if isinstance(priority, int) and abs(priority) <= 100 else 0
+
+
 def sequence_of(topic: str, sequence: int | None) -> int | None:
     """0 or more, within 63 bits; what a handler passes on may be negative."""
     if sequence is None:

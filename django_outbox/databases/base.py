@@ -8,6 +8,7 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from time import monotonic, sleep
@@ -131,6 +132,7 @@ class NewMessage(NamedTuple):
     index_tag: str = ""
     """Keyed tag of the member by which support finds a person's messages; empty: none."""
     kind: str = Kind.EVENT.value
+    niceness: int | None = None
     available_at: datetime | None = None
     """Due then; None: now, by the database's clock, plus ``delay``."""
     delay: timedelta = timedelta(0)
@@ -158,6 +160,7 @@ NEW_COLUMNS = {
     "size": "integer",
     "index_tag": "text",
     "kind": "text",
+    "niceness": "smallint",
 }
 
 
@@ -447,7 +450,8 @@ class Database(ABC):
 
         Rows held back by order, and rows under a live lease, do not count. Reads only.
         """
-        sql = self._claiming(_NEXT_DUE, limits, seconds=self.dialect.seconds_until_due)
+        by_time = replace(limits, by_priority=False)
+        sql = self._claiming(_NEXT_DUE, by_time, seconds=self.dialect.seconds_until_due)
         with self.connection.cursor() as cursor:
             cursor.execute(*sql)
             row = cursor.fetchone()
@@ -458,10 +462,12 @@ class Database(ABC):
         dialect = self.dialect
         free = claimable(dialect, self.table, limits)
         (with_busy, busy_params), (condition, free_params) = free.with_busy, free.condition
+        index = "django_outbox_tasks" if limits.by_priority else "django_outbox_due"
         text = sql.format(
             table=self.table,
             now=dialect.now,
-            due_index=dialect.due_index,
+            due_index=dialect.force_index.format(index),
+            order=", ".join(limits.order),
             with_busy=with_busy,
             free=condition,
             **words,

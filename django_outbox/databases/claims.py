@@ -56,9 +56,8 @@ class Dialect:
     """Makes the database compute a common table expression once."""
     hint: str = ""
     """Makes it look values up in a subquery's result instead of running the subquery for each row."""
-    busy_index: str = ""
-    due_index: str = ""
-    """Make it read the busy and the due rows through their index, whatever its statistics say."""
+    force_index: str = ""
+    """Makes it read through the index ``{}``, whatever its statistics say."""
     among: str = ""
     """Whether the id is in a JSON list, the only parameter."""
     failed: str = ""
@@ -140,6 +139,8 @@ def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
     """The rows of the topics that are under no live lease and that order does not hold back."""
     condition = f"(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
     params: tuple[Any, ...] = ()
+    if limits.by_priority:
+        condition += " AND niceness IS NOT NULL"
     for selection in (limits.topics, limits.reachable):
         chosen, chosen_params = selected(selection, dialect)
         if (chosen, chosen_params) != EVERYTHING:
@@ -214,7 +215,11 @@ def _holding(
         which = f"AND {apart}" if is_unroutable else f"AND NOT ({apart})"
     columns = "topic, id" if is_unroutable else "id"
     held = _TRIED.format(
-        table=table, columns=columns, index=dialect.busy_index, unordered=loose, which=which
+        table=table,
+        columns=columns,
+        index=dialect.force_index.format("django_outbox_busy"),
+        unordered=loose,
+        which=which,
     )
     if is_unroutable or not is_blocking:
         return held, params

@@ -1,4 +1,4 @@
-"""Migration operations for what Django's own cannot say. Each does nothing on other databases.
+"""Migration operations for what Django's own cannot say. Each is for PostgreSQL.
 
 Named by migrations, so the path is fixed.
 """
@@ -11,6 +11,7 @@ from typing import Any
 
 from django.apps.registry import Apps
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import AddIndex
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Model
@@ -131,6 +132,36 @@ class WakeSleepingRelays(OnPostgreSQL):
     @property
     def migration_name_fragment(self) -> str:
         return f"{self.model_name.lower()}_wake"
+
+
+class AddIndexBesideWriters(AddIndex):
+    """``AddIndex`` for which producers need not wait, in a migration that is not atomic.
+
+    MySQL and MariaDB build every index so. PostgreSQL cannot for a partitioned table, nor in a transaction.
+    """
+
+    def database_forwards(
+        self,
+        app_label: str,
+        schema_editor: BaseDatabaseSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
+    ) -> None:
+        connection = schema_editor.connection
+        model = _model(to_state.apps, app_label, self.model_name)
+        if not self.allow_migrate_model(connection.alias, model):
+            return
+        how = {}
+        if connection.vendor == "postgresql":
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT 1 FROM pg_partitioned_table WHERE partrelid = to_regclass(%s)",
+                    [schema_editor.quote_name(model._meta.db_table)],
+                )
+                how["concurrently"] = not (cursor.fetchone() or connection.in_atomic_block)
+            # A build that was interrupted leaves an invalid index behind.
+            schema_editor.remove_index(model, self.index, **how)
+        schema_editor.add_index(model, self.index, **how)
 
 
 def _model(apps: Apps, app_label: str, name: str) -> type[Any]:

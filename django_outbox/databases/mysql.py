@@ -95,8 +95,7 @@ MARIADB = Dialect(
     seconds_until_due=f"GREATEST(0, TIMESTAMPDIFF(MICROSECOND, {NOW}, available_at) / 1000000)",
     due=f"{NOW} + INTERVAL ROUND(delay * 1000000) MICROSECOND",
     once="AS",
-    busy_index="FORCE INDEX (django_outbox_busy)",
-    due_index="FORCE INDEX (django_outbox_due)",
+    force_index="FORCE INDEX ({})",
 )
 MYSQL = replace(
     MARIADB, matches="REGEXP_LIKE(topic, %s, 'c')", hint="/*+ SUBQUERY(MATERIALIZATION) */"
@@ -108,7 +107,7 @@ _CANDIDATES = """
 {with_busy}
 SELECT id, size, topic, aggregate_type, aggregate_id FROM {table} {due_index}
 WHERE status = 'pending' AND available_at <= {now} AND {free}
-ORDER BY available_at, id
+ORDER BY {order}
 LIMIT %s
 """
 _FREE = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"

@@ -113,6 +113,7 @@ _FILLED_IN = {
     "causation_id": "",
     "index_tag": "",
     "kind": Kind.EVENT.value,
+    "niceness": None,
 }
 _DEFAULTS = tuple(_FILLED_IN.get(column, ...) for column in NEW_COLUMNS)
 
@@ -192,15 +193,15 @@ DIALECT = Dialect(
 _CLAIM = """
 WITH due AS MATERIALIZED (
     {with_busy}
-    SELECT id, available_at, size FROM {table}
+    SELECT {order}, size FROM {table}
     WHERE status = 'pending' AND available_at <= {now} AND {free}
-    ORDER BY available_at, id
+    ORDER BY {order}
     LIMIT {rows}
     FOR UPDATE SKIP LOCKED
 ), taken AS (
     SELECT id FROM (
         SELECT id, size,
-            sum(size) OVER (ORDER BY available_at, id ROWS UNBOUNDED PRECEDING) AS running
+            sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
         FROM due
     ) AS summed
     WHERE running <= %s OR running = size

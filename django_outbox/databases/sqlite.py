@@ -68,11 +68,11 @@ WHERE id IN (
     {with_busy}
     SELECT id FROM (
         SELECT id, size,
-            sum(size) OVER (ORDER BY available_at, id ROWS UNBOUNDED PRECEDING) AS running
+            sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
         FROM (
-            SELECT id, available_at, size FROM {table}
+            SELECT {order}, size FROM {table}
             WHERE status = 'pending' AND available_at <= {now} AND {free}
-            ORDER BY available_at, id
+            ORDER BY {order}
             LIMIT %s
         )
     )

@@ -18,15 +18,19 @@ if django.VERSION < (6, 0):
     )
 
 from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.base import Task, TaskResult
+from django.tasks.base import DEFAULT_TASK_QUEUE_NAME, Task, TaskResult
 
-from django_outbox.conf import outbox_settings, task_options
+from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
 
 __all__ = ["OutboxBackend", "non_atomic"]
 
 #: The attribute of functions that run outside of a transaction.
 NON_ATOMIC = "django_outbox_non_atomic"
+
+#: The publisher that runs tasks itself, and the one that takes its place in a project's tests.
+_NO_BROKER = (LOCAL_PUBLISHER, "django_outbox.publishers.locmem.LocMemPublisher")
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -41,12 +45,26 @@ class OutboxBackend(BaseTaskBackend):
 
     supports_defer = True
     supports_async_task = True
-    #: Messages are taken in the order in which they are due: any other would cost each event an index more.
-    supports_priority = False
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         self.seal, self._problems = task_options(alias, self.options)
+
+    @property
+    def supports_priority(self) -> bool:  # type: ignore[override] # an attribute elsewhere
+        """A relay that runs tasks itself minds it; a broker's queue has an order of its own."""
+        try:
+            settings = outbox_settings()
+        except ImproperlyConfiguredOutbox:
+            return True  # a check says what is wrong, once the modules of tasks are loaded
+        routes = (
+            settings.routes.route_for(fitting_topic(DJANGO_TASKS, queue, "task"))
+            for queue in self.queues or [DEFAULT_TASK_QUEUE_NAME]
+        )
+        return any(
+            route.kind is Kind.EVENT and settings.publishers[route.publisher].backend in _NO_BROKER
+            for route in filter(None, routes)
+        )
 
     @property
     def supports_get_result(self) -> bool:  # type: ignore[override] # an attribute elsewhere

@@ -17,7 +17,7 @@ from uuid import UUID
 
 from django.db import Error as DatabaseError
 from django.db import IntegrityError, router
-from django.tasks import signals
+from django.tasks import signals, task_backends
 from django.tasks.base import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils.json import normalize_json
@@ -66,6 +66,7 @@ def enqueue_task(
             "task": task.module_path,
             "backend": backend.alias,
             "queue_name": task.queue_name,
+            "priority": int(task.priority),
             "run_after": task.run_after and task.run_after.isoformat(),
             "arguments": arguments,
         }
@@ -149,7 +150,10 @@ def _task(payload: Any) -> Task[..., Any]:
             " that one with @task."
         )
     run_after = payload["run_after"] and datetime.fromisoformat(payload["run_after"])
+    # A call that has waited while its route was led to a broker is run all the same.
+    has_priority = task_backends[payload["backend"]].supports_priority
     return task.using(
+        priority=payload.get("priority") if has_priority else 0,
         queue_name=payload["queue_name"],
         run_after=run_after,
         backend=payload["backend"],

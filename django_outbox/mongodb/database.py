@@ -297,7 +297,7 @@ class MongoDB(Database):
         with self.atomic():
             now = self._take_turn()
             due = self._claimable(limits).filter(available_at__lte=as_aware(now))
-            sizes = due.order_by("available_at", "id").values_list("id", "size")[: limits.rows]
+            sizes = due.order_by(*limits.order).values_list("id", "size")[: limits.rows]
             ids = _within(limits.bytes, sizes)
             if not ids:
                 return []
@@ -376,6 +376,8 @@ class MongoDB(Database):
         """The messages that a claim with these limits may take, apart from due times."""
         free = self._queryset.pending().not_leased().filter(kind__in=limits.kinds)
         free = free.filter(selected(limits.topics), selected(limits.reachable))
+        if limits.by_priority:
+            free = free.filter(niceness__isnull=False)
         if limits.unordered.is_everything:
             return free
         busy = BusyAggregates.among(

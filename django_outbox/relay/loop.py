@@ -82,9 +82,11 @@ class Relay:
         *,
         publisher_for: Callable[[str], Publisher] = registered_publisher,
         topics: TopicSelection = EVERY_TOPIC,
+        by_priority: bool = False,
         watcher: Watcher = lambda condition: None,
     ) -> None:
-        """``watcher`` is called with the relay's condition after every turn of the loop.
+        """``by_priority``: take what has the highest priority, and not what has been due longest.
+        ``watcher`` is called with the relay's condition after every turn of the loop.
 
         Raises ``ImproperlyConfiguredOutbox`` where a publisher cannot be made, or may take longer than
         the lease allows.
@@ -99,7 +101,7 @@ class Relay:
         if problems := lease_problems(self.settings, self._publishers):
             raise ImproperlyConfiguredOutbox("\n".join(" ".join(each) for each in problems))
         self._name = f"{socket.gethostname()}:{os.getpid()}"
-        self._limits = limits_of(self.settings, topics)
+        self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)
         self._heartbeat = Heartbeat(self.database, self._name, topics)
         self._watcher = watcher

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import tracemalloc
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from uuid import uuid4
 
@@ -69,6 +70,16 @@ def test_a_claim_returns_what_was_written(database: Database) -> None:
     assert stored.lease_expires_at is not None
     lease = stored.lease_expires_at - stored.created_at
     assert 60 <= lease.total_seconds() < 60 + LONG
+
+
+def test_a_claim_takes_the_highest_priority_first_where_it_is_asked_to(database: Database) -> None:
+    rows = [new_message()._replace(niceness=niceness) for niceness in (0, 5, -7, -7)]
+    event, later = new_message(), new_message(delay=timedelta(hours=1))._replace(niceness=-9)
+    write(database, event, later, *rows)
+    one = replace(limits(1), by_priority=True)
+    taken = [claim(database, one).claimed[0].message.id for _ in rows]
+    assert taken == [rows[number].message_id for number in (2, 3, 0, 1)]
+    assert database.claim(one, "host:1") is None
 
 
 def test_the_payload_travels_exactly_as_it_is_stored(database: Database) -> None:

@@ -61,7 +61,7 @@ class Command(ProcessCommand):
             "--tasks",
             nargs="*",
             metavar="QUEUE",
-            help="only run Django's tasks, of these queues or of all, one at a time",
+            help="only run Django's tasks, of these queues or of all: one at a time, the highest priority first",
         )
         served.add_argument(
             "--no-tasks", action="store_true", help="leave Django's tasks to relays with --tasks"
@@ -100,6 +100,7 @@ class Command(ProcessCommand):
                     database_for(options["database"] or outbox_alias()),
                     settings,
                     topics=_topics(options),
+                    by_priority=runs_tasks,
                     watcher=lambda condition: [watch(condition) for watch in watchers],
                 )
                 if options["once"]:

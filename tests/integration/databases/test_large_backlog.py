@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from django.db import connection
 
-from django_outbox.batches import Batch
+from django_outbox.batches import Batch, Limits
 from django_outbox.databases import Database
 from tests.support.bulk_rows import fill, text
 from tests.support.plans import explain
@@ -58,7 +59,16 @@ def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_
         assert "USING INDEX django_outbox_busy" in plan
 
 
-def claim_with_its_plan(database: Database) -> tuple[Batch | None, str]:
+def test_the_most_urgent_task_is_found_without_sorting_those_that_wait(database: Database) -> None:
+    fill(5000, niceness="n % 7")
+    fill(1, niceness="-1", sequence="42")
+    batch, plan = claim_with_its_plan(database, replace(LIMITS, rows=1, by_priority=True))
+    assert [claimed.message.sequence for claimed in batch.claimed] == [42]
+    [line] = [line for line in plan.splitlines() if "django_outbox_tasks" in line]
+    assert "filesort" not in line
+
+
+def claim_with_its_plan(database: Database, limits: Limits = LIMITS) -> tuple[Batch | None, str]:
     """A claim, and how the database runs the statement that decides what it takes."""
     plans: list[str] = []
 
@@ -75,5 +85,5 @@ def claim_with_its_plan(database: Database) -> tuple[Batch | None, str]:
         return execute(sql, params, many, context)
 
     with connection.execute_wrapper(run_explained):
-        batch = database.claim(LIMITS, "host:1")
+        batch = database.claim(limits, "host:1")
     return batch, plans[0]

@@ -76,11 +76,13 @@ def test_each_database_has_the_indexes_it_can_have(database: Database) -> None:
     }
     if database.vendor == "mysql":
         due, busy = ["status", "available_at", "id"], ["status", "attempts"]
-        assert columns == {**everywhere, "due": due, "busy": busy}
+        tasks = ["status", "niceness", "available_at", "id"]
+        assert columns == {**everywhere, "due": due, "busy": busy, "tasks": tasks}
         return
     assert columns == {
         **everywhere,
         "due": ["available_at", "id"],
+        "tasks": ["niceness", "available_at", "id"],
         "busy": ["aggregate_type", "aggregate_id", "id"],
         "set_aside": ["status", "published_at", "id"],
     }

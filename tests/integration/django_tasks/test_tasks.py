@@ -19,6 +19,7 @@ from django_outbox.consumers.registry import consumer_named, is_registered, isol
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, InvalidPayload, NoRoute
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
+from django_outbox.publishers.locmem import LocMemPublisher
 from django_outbox.testing import Outbox
 from tests.conftest import EVERY_DATABASE
 from tests.integration.django_tasks import tasks
@@ -201,9 +202,26 @@ def test_a_message_that_comes_again_runs_its_task_once():
     assert booked() == ["card", "ledger"]
 
 
-def test_a_priority_is_refused_where_the_task_is_made():
+def test_relays_for_tasks_run_the_highest_priority_first():
+    results = [tasks.book.using(priority=n).enqueue(str(n)) for n in (-100, 0, 100, 3)]
+    call_command("outbox_relay", "--once", "--tasks")
+    ran = [*LedgerEntry.objects.order_by("pk").values_list("account", flat=True)]
+    assert ran == ["100", "3", "0", "-100"]
+    assert tasks.book.get_result(results[0].id).task.priority == -100
+
+
+def test_where_a_broker_decides_about_the_order_a_priority_is_refused(settings):
+    waiting = tasks.book.using(priority=3).enqueue("before")
+    settings.OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "project.Publisher"}}}
     with pytest.raises(InvalidTask, match="priority"):
         tasks.book.using(priority=3)
+    assert tasks.book.get_result(waiting.id).args == ["before"]
+
+
+def test_a_priority_is_taken_where_tests_keep_messages_in_memory(settings):
+    backend = f"{LocMemPublisher.__module__}.{LocMemPublisher.__name__}"
+    settings.OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": backend}}}
+    assert tasks.book.using(priority=3).enqueue("ledger").task.priority == 3
 
 
 def test_a_relay_for_tasks_runs_those_of_its_queues():
