@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import TypeAlias
 from uuid import UUID
 
@@ -34,6 +34,9 @@ class Limits:
     claim something: ask for it while there are such messages."""
     by_priority: bool = False
     """Whether to take Django's tasks alone, the highest priority first."""
+    due_since: datetime | None = field(default=None, compare=False)
+    """Where the database ``supports_due_since``: pass over what was due earlier, without reading it. Order
+    holds whatever this is. No part of the rule, which is cached by the other fields."""
 
     @property
     def order(self) -> tuple[str, ...]:

@@ -230,6 +230,13 @@ class OutboxMessage(models.Model):
                 where=Q(status="pending", attempts__gt=0),
                 mysql_fields=["status", "attempts"],
             ),
+            # The first of an aggregate that was never tried, for claims that do not read all that is due.
+            VendorIndex(
+                name="django_outbox_fresh",
+                fields=["aggregate_id", "aggregate_type", "available_at"],
+                where=Q(status="pending", attempts=0) & ~Q(aggregate_id=""),
+                mysql_fields=[],
+            ),
             # Support looks for one person's messages, by the keyed tag of one member.
             VendorIndex(
                 name="django_outbox_tag",

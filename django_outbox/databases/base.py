@@ -219,6 +219,7 @@ class Database(ABC):
 
     vendor: ClassVar[str]
     supports_notify: ClassVar[bool] = False
+    supports_due_since: ClassVar[bool] = False
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
@@ -462,6 +463,9 @@ class Database(ABC):
         dialect = self.dialect
         free = claimable(dialect, self.table, limits)
         (with_busy, busy_params), (condition, free_params) = free.with_busy, free.condition
+        if self.supports_due_since and limits.due_since is not None:
+            condition += " AND available_at >= %s"
+            free_params += (limits.due_since,)
         index = "django_outbox_tasks" if limits.by_priority else "django_outbox_due"
         text = sql.format(
             table=self.table,

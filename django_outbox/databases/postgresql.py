@@ -193,7 +193,7 @@ DIALECT = Dialect(
 _CLAIM = """
 WITH due AS MATERIALIZED (
     {with_busy}
-    SELECT {order}, size FROM {table}
+    SELECT {order}, size, attempts, aggregate_type, aggregate_id FROM {table}
     WHERE status = 'pending' AND available_at <= {now} AND {free}
     ORDER BY {order}
     LIMIT {rows}
@@ -202,7 +202,7 @@ WITH due AS MATERIALIZED (
     SELECT id FROM (
         SELECT id, size,
             sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
-        FROM due
+        FROM due {not_overtaking}
     ) AS summed
     WHERE running <= %s OR running = size
 )
@@ -211,6 +211,23 @@ SET lease_token = %s, lease_expires_at = {now} + %s * INTERVAL '1 second', lease
     attempts = attempts + 1
 WHERE message.id = ANY(ARRAY(SELECT id FROM taken))
 RETURNING {returning}
+"""
+# A claim that passes over what was due earlier leaves out the aggregates that have a row there: one that was
+# blocked, committed late or requeued. Each is looked up once. By ">=", so that no index but that of fresh
+# rows has the order, whatever the statistics say.
+_NOT_OVERTAKING = """
+WHERE (aggregate_type, aggregate_id) NOT IN (
+    SELECT found.aggregate_type, found.aggregate_id
+    FROM (SELECT DISTINCT aggregate_type, aggregate_id FROM due WHERE aggregate_id <> '') AS wanted,
+    LATERAL (
+        SELECT aggregate_type, aggregate_id, available_at FROM {table}
+        WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
+            AND (aggregate_id, aggregate_type) >= (wanted.aggregate_id, wanted.aggregate_type)
+        ORDER BY aggregate_id, aggregate_type, available_at
+        LIMIT 1
+    ) AS found
+    WHERE found.available_at < %s
+) OR attempts > 0
 """
 # The row anew, under its id: a publication that takes INSERTs alone would not see an UPDATE.
 _CAPTURE_AGAIN = """
@@ -267,6 +284,7 @@ class PostgreSQL(Database):
 
     vendor = "postgresql"
     supports_notify = is_psycopg3
+    supports_due_since = True
     copied_as: ClassVar[Mapping[str, str]] = {
         "message_id": "message_id::text",
         "payload": "payload::text",
@@ -465,9 +483,16 @@ class PostgreSQL(Database):
         return DIALECT
 
     def _take(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
+        since = (limits.due_since,) if limits.due_since else ()
         # The number of rows is not a parameter: a plan that is kept has to know how few they are.
-        sql, params = self._claiming(_CLAIM, limits, returning=_RETURNING, rows=limits.rows)
-        params += (limits.bytes, lease.token, lease.seconds, lease.leased_by)
+        sql, params = self._claiming(
+            _CLAIM,
+            limits,
+            returning=_RETURNING,
+            rows=limits.rows,
+            not_overtaking=_NOT_OVERTAKING.format(table=self.table) if since else "",
+        )
+        params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
         try:
             with self._transaction_for(1) as cursor:
                 statements = [*self._calls_before_claim(limits), sql]

@@ -21,4 +21,13 @@ class Migration(migrations.Migration):
                 mysql_fields=["status", "niceness", "available_at", "id"],
             ),
         ),
+        AddIndexBesideWriters(
+            model_name="outboxmessage",
+            index=VendorIndex(
+                name="django_outbox_fresh",
+                fields=["aggregate_id", "aggregate_type", "available_at"],
+                where=models.Q(status="pending", attempts=0) & ~models.Q(aggregate_id=""),
+                mysql_fields=[],
+            ),
+        ),
     ]

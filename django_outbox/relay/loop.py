@@ -20,9 +20,10 @@ from time import monotonic, sleep
 
 from django.db import Error as DatabaseError
 
-from django_outbox.batches import Limits, Published, Retry
+from django_outbox.batches import Batch, Limits, Published, Retry
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import may_pass
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.log_repeats import counting_repeats
@@ -32,7 +33,7 @@ from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.health import Condition, Heartbeat, Watcher
-from django_outbox.relay.policy import settlements
+from django_outbox.relay.policy import BatchSize, ClaimCursor, settlements
 from django_outbox.relay.process import Stop, Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import (
@@ -102,6 +103,7 @@ class Relay:
             raise ImproperlyConfiguredOutbox("\n".join(" ".join(each) for each in problems))
         self._name = f"{socket.gethostname()}:{os.getpid()}"
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
+        self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)
         self._heartbeat = Heartbeat(self.database, self._name, topics)
         self._watcher = watcher
@@ -159,12 +161,23 @@ class Relay:
                 "The relay is at work.", extra={"event": "relay_started", "relay": self._name}
             )
             self._breakers.probe_first(self._limits.topics)
-            self._loop(lambda: self._turn_or_sleep(stop, wakeup), stop)
+            self._loop(lambda: self._turn_or_sleep(stop, wakeup), stop, is_daemon=True)
         self._log_progress()
 
-    def _loop(self, turn: Callable[[], bool], stop: Stop | None, ends: float = inf) -> None:
+    def _loop(
+        self,
+        turn: Callable[[], bool],
+        stop: Stop | None,
+        ends: float = inf,
+        *,
+        is_daemon: bool = False,
+    ) -> None:
         """Repeat the turn until it returns False, the stop, or the end; then settle what is in flight."""
         with self._batches_in_flight(stop):
+            # A drain ends where a claim finds nothing, so each of its claims reads all rows.
+            self._moves_cursor = (
+                is_daemon and self.database.supports_due_since and not self._limits.by_priority
+            )
             self._heartbeat.beat(self.totals, self._breakers.outages)
             while not self._is_stopping and monotonic() < ends and turn():
                 pass
@@ -234,13 +247,16 @@ class Relay:
 
     def _claim(self) -> bool:
         """Claim a batch and hand it to its publishers. False: nothing was due."""
+        began = monotonic()
         limits = self._limits_now(self._in_flight.full_publishers)
         if limits.reachable.is_nothing:
             return False
         in_flight = len(self._in_flight)
         batch = self.database.claim(limits, self._name)
         if batch is None and not limits.unroutable_apart and self._finds_unroutable():
+            self._cursor = ClaimCursor()
             return self._claim()
+        self._move_cursor(batch, began)
         if batch is None:
             self._may_find_more = False
             self._blocked_at = max(2, in_flight) if in_flight else inf
@@ -253,8 +269,21 @@ class Relay:
         self._in_flight.publish_here()
         # After a batch that was not full, the next claim waits for news.
         size = sum(each.size for each in batch.claimed)
-        self._may_find_more = len(batch) >= self._limits.rows or 2 * size >= self._limits.bytes
+        self._may_find_more = len(batch) >= limits.rows or 2 * size >= limits.bytes
         return True
+
+    def _move_cursor(self, batch: Batch | None, began: float) -> None:
+        """After a slow claim, have the next ones begin where it ended."""
+        now = monotonic()
+        if not self._moves_cursor or not self._cursor.is_slow(now - began, len(batch or ())):
+            return
+        if self._in_flight.full_publishers:
+            return  # their rows were left out, and are wanted in a moment
+        if batch is not None:  # no query that could fail stands between a claim and its publish
+            reached = max(filter(None, (each.message.created_at for each in batch.claimed)))
+        else:
+            reached = read_clock(self.database.alias) - timedelta(seconds=now - began)
+        self._cursor.advance(reached, began, now)
 
     def _finds_unroutable(self) -> bool:
         """Whether there are unroutable messages that may have held others back.
@@ -273,16 +302,20 @@ class Relay:
         self._unroutable_until = monotonic() + self.settings.retry.cap.total_seconds()
 
     def _limits_now(self, full_publishers: Collection[str] = ()) -> Limits:
+        now = monotonic()
         return replace(
             self._limits,
+            rows=self._batch_size.rows(now, full_publishers),
+            due_since=self._cursor.due_since(now),
             reachable=self._breakers.reachable(full_publishers),
-            unroutable_apart=monotonic() < self._unroutable_until,
+            unroutable_apart=now < self._unroutable_until,
         )
 
     @contextmanager
     def _batches_in_flight(self, stop: Stop | None) -> Iterator[None]:
         """Settle at the end of the block what is in flight; a stop waits no longer than it may."""
         self._stop = stop
+        self._cursor, self._moves_cursor = ClaimCursor(), False
         self._may_find_more = True
         self._in_flight = InFlightBatches(
             self.settings,
@@ -307,7 +340,9 @@ class Relay:
 
     def _settle(self, part: InFlightBatch) -> None:
         if part.publisher is not None:
-            self._breakers.record(part.publisher, part.receipts.values(), part.batch.started)
+            receipts, began = part.receipts.values(), part.batch.started
+            self._breakers.record(part.publisher, receipts, began)
+            self._batch_size.record(part.publisher, receipts, began, monotonic())
         claimed = part.batch.claimed
         decided = settlements(claimed, part.receipts, self.settings.retry, self._unroutable)
         settled = settle(
@@ -317,6 +352,7 @@ class Relay:
             delete_published=self.settings.retention.published == timedelta(0),
             pause=self._pause,
         )
+        self._cursor.rewind(claimed, decided, monotonic())
         self.totals.add(settled)
         self.totals.add(Totals(claimed=part.released, released=part.released))
         if any(isinstance(each, Retry) and not each.is_charged for each in decided.values()):
@@ -343,6 +379,8 @@ class Relay:
             self._breakers.seconds_to_probe(), max(self._heartbeat.seconds_to_next, _RECEIPTS_WAIT)
         )
         limits = self._limits_now()
+        if limits.due_since is not None:
+            at_most = min(at_most, max(self._cursor.ends - monotonic(), 0))
         if limits.reachable.is_nothing:
             wakeup.pause(stop, at_most)
         else:

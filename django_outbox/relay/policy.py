@@ -1,11 +1,11 @@
-"""What a relay decides without I/O: which messages go together, what a receipt means, when to ask a broker again. Pure."""
+"""What a relay decides without I/O: when to probe, where and how much to claim, what a receipt means. Pure."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, TypeAlias, assert_never
 
 from django_outbox.batches import Claimed, Dead, Expired, Published, Released, Retry, Settlement
@@ -77,6 +77,91 @@ class Breaker:
         ceiling = min(self.cap.total_seconds(), _FIRST_WAIT * 2 ** min(self.probes_in_vain, 16))
         # At least half of it: an outage is no reason to hammer on the broker.
         self.next_probe = now + self.rng.uniform(ceiling / 2, ceiling)
+
+
+# Where a claim begins to read, and how many rows it takes. Times are monotonic seconds, but for due times.
+
+#: Seconds from which on a claim has stepped over many rows, and what each row that it took adds to that.
+SLOW_CLAIM, _SECONDS_A_ROW = 0.02, 0.0002
+#: After a slow claim, all rows are read again after so many times its duration, and seconds at most.
+_REREAD_FACTOR, _REREAD_CAP = 20, 5.0
+#: A row is due from its INSERT on, and seen from its commit on: most transactions take less than this.
+_LATE_COMMIT = timedelta(seconds=1)
+
+
+@dataclass(slots=True)
+class ClaimCursor:
+    """Where the last slow claim ended, so that the next ones need not step over the same rows.
+
+    These are blocked rows, those of other relays' topics, and dead ones that cannot be vacuumed. What turns up
+    behind the cursor is found when that ends.
+    """
+
+    _due_since: datetime | None = None
+    ends: float = 0.0
+
+    def due_since(self, now: float) -> datetime | None:
+        """The due time at which a claim begins; None: at the first row."""
+        return self._due_since if now < self.ends else None
+
+    @staticmethod
+    def is_slow(seconds: float, rows: int) -> bool:
+        """Whether a claim took longer than its rows explain."""
+        return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW
+
+    def advance(self, reached: datetime, began: float, now: float) -> None:
+        """A slow claim has read as far as this due time."""
+        self._due_since = reached - _LATE_COMMIT
+        if began >= self.ends:  # it has read from the first row
+            self.ends = now + min(_REREAD_FACTOR * (now - began), _REREAD_CAP)
+
+    def rewind(
+        self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement], now: float
+    ) -> None:
+        """Go back to what a settle has released, and to what may have waited for its messages."""
+        if (since := self.due_since(now)) is None:
+            return
+        for each in claimed:
+            kind, message = type(decided[each.row_id]), each.message
+            if kind is Released or (message.is_ordered and kind is not Retry):
+                since = min(since, message.created_at or since)
+        self._due_since = since
+
+
+@dataclass(slots=True)
+class BatchSize:
+    """Rows in one claim: as many as the slowest publisher sends in the first half of a lease."""
+
+    most: int
+    lease: float
+    """Seconds."""
+    _slow: dict[str, tuple[int, float]] = field(default_factory=dict)
+    """By publisher: the rows that fit, and until when that is believed."""
+
+    def rows(self, now: float, full_publishers: Collection[str] = ()) -> int:
+        """For the next claim, which takes nothing for publishers that are full."""
+        return min(
+            (
+                rows
+                for alias, (rows, until) in self._slow.items()
+                if now < until and alias not in full_publishers
+            ),
+            default=self.most,
+        )
+
+    def record(self, alias: str, receipts: Collection[Receipt], began: float, now: float) -> None:
+        """A publisher's part of a batch has come back."""
+        seconds = max(now - began, 0.001)
+        if seconds <= self.lease / 2 and alias not in self._slow:
+            return
+        if not receipts or any(each.outcome is Outcome.BROKER_DOWN for each in receipts):
+            return
+        fitting = max(int(len(receipts) * self.lease / 2 / seconds), 1)
+        if fitting >= self.most:
+            self._slow.pop(alias, None)
+        else:
+            # A power of two: PostgreSQL keeps a plan for each size.
+            self._slow[alias] = 2 ** (fitting.bit_length() - 1), now + 2 * self.lease
 
 
 # Batch -> rounds: in one round a strictly ordered aggregate has at most one message. Pure.

@@ -6,7 +6,8 @@
 
 ``held``: leases against locks held by hand, SELECT … FOR UPDATE SKIP LOCKED and one UPDATE in the same
 transaction. ``published``: a table full of published rows against none. ``pending``: a long backlog
-against 10,000 rows. ``waiting``: one claim while an aggregate waits behind its first message. The ways
+against 10,000 rows. ``waiting``: one claim while an aggregate waits behind its first message. ``idle``:
+the claims of a running relay beside rows that it cannot take, against those on an empty table. The ways
 take turns in short rounds where that is possible; printed are medians with their quartiles.
 """
 
@@ -17,6 +18,8 @@ import os
 import statistics
 import time
 from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
 from datetime import timedelta
 
 import django
@@ -29,9 +32,16 @@ from django.db import connection, connections, transaction
 from django.test.utils import setup_databases, teardown_databases
 
 from django_outbox.batches import Limits, Published
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.models import OutboxMessage
+from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import Stop
 from django_outbox.routing import EVERY_TOPIC, NO_TOPIC
+from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text
+from tests.support.threads import Worker
 
 TABLE = "django_outbox_outboxmessage"
 AGGREGATES = 1000
@@ -211,11 +221,47 @@ def bench_waiting(database: Database, options: argparse.Namespace) -> None:
     show(what, milliseconds(), "{:.1f}")
 
 
+def bench_idle(database: Database, options: argparse.Namespace) -> None:
+    claim, found = database.claim, list[float]()
+
+    def claim_timed(wanted: Limits, leased_by: str) -> None:
+        found.append(1000 * timed(lambda: claim(wanted, leased_by)))
+
+    def milliseconds(what: str) -> float:
+        stop, publisher = Stop(), ScriptedPublisher()
+        often = replace(outbox_settings(), poll_interval=(timedelta(seconds=0.05),) * 2)
+        time.sleep(1)  # a relay reads the last second's rows again
+        found.clear()
+        worker = Worker(Relay(database, often, publisher_for=lambda _: publisher).run, stop)
+        time.sleep(2 * options.rounds)
+        stop.set()
+        worker.result()
+        print(f"{what:<62} {statistics.median(found):.1f}  (mean {statistics.mean(found):.1f})")
+        return statistics.median(found)
+
+    database.claim = claim_timed
+    empty()
+    idle = milliseconds("a relay's claim that finds nothing, ms")
+    fill(1, "'stuck'", attempts="1", available_at="'2999-01-01 00:00:00'")
+    fill(100_000, "'stuck'")
+    show("  as a share", [milliseconds("the same, 100,000 waiting behind one") / idle], "{:.2f}")
+    if database.vendor == "postgresql":
+        empty()
+        with closing(connection.copy()) as other, other.cursor() as old:
+            old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            fill(60_000, text("n"))
+            OutboxMessage.objects.update(status="published", published_at=DatabaseNow())
+            kept = milliseconds("the same, 60,000 dead rows that a snapshot keeps")
+        show("  as a share", [kept / idle], "{:.2f}")
+    del database.claim
+
+
 BENCHMARKS = {
     "held": bench_held,
     "published": bench_published,
     "pending": bench_pending,
     "waiting": bench_waiting,
+    "idle": bench_idle,
 }
 
 

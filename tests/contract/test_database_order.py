@@ -14,7 +14,7 @@ import pytest
 
 from django_outbox.batches import Batch, Dead, Limits, Published, Released, Retry, Settlement
 from django_outbox.databases import Database
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.routing import EVERY_TOPIC, NO_TOPIC, TopicSelection
 from tests.conftest import WITH_MONGODB
@@ -85,6 +85,29 @@ def test_while_one_is_in_flight_later_ones_of_its_aggregate_wait(database: Datab
     assert take(database, limits(rows=1)) == "a1"
     put(database, "a2", "b2", "-2")
     assert take(database) == "b1 -1 b2 -2"
+
+
+def test_a_claim_that_passes_over_what_was_due_earlier_overtakes_none_of_it(
+    database: Database,
+) -> None:
+    """That may have been committed late, or requeued, after the claim before had ended."""
+    put(database, "a1", "-1")
+    OutboxMessage.objects.update(available_at=DatabaseNow() - timedelta(hours=1))
+    put(database, "a2", "b1", "-2", "b2")
+    resumed = replace(LIMITS, due_since=read_clock(database.alias) - timedelta(minutes=30))
+    taken = take(database, resumed), take(database)
+    if database.supports_due_since:
+        assert taken == ("b1 -2 b2", "a1 -1 a2")
+    else:
+        assert taken == ("a1 -1 a2 b1 -2 b2", "")
+
+
+def test_a_retry_is_on_time_where_what_waits_for_it_is_passed_over(database: Database) -> None:
+    put(database, "a1", "a2")
+    OutboxMessage.objects.update(available_at=DatabaseNow() - timedelta(hours=1))
+    settle(database, database.claim(LIMITS, "host:1"), a1=Retry(AT_ONCE, "x"), a2=Released())
+    resumed = replace(LIMITS, due_since=read_clock(database.alias) - timedelta(minutes=30))
+    assert take(database, resumed) == "a1"
 
 
 def test_one_that_backs_off_holds_back_its_aggregate_only(database: Database) -> None:

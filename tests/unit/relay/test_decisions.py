@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from django_outbox.batches import Claimed, Dead, Published, Released, Retry
 from django_outbox.policies import RetryPolicy, UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Outcome, Receipt
-from django_outbox.relay.policy import Breaker, is_exhausted, settlement, settlements
+from django_outbox.relay.policy import BatchSize, Breaker, is_exhausted, settlement, settlements
 from tests.support.messages import received
 
 POLICY = RetryPolicy(base=timedelta(seconds=1), cap=timedelta(minutes=5), max_attempts=3)
@@ -132,3 +132,15 @@ def test_late_news_of_an_outage_that_is_over_does_not_open_the_breaker_again():
     breaker.probed(True, 101.0)
     assert not breaker.trip(102.0, 99.5)
     assert breaker.trip(103.0, 101.5)
+
+
+def test_a_slow_publisher_shrinks_no_batch_that_has_nothing_for_it_nor_for_ever():
+    size = BatchSize(500, lease=60)
+    size.record("slow", [Receipt(uuid4(), Outcome.CONFIRMED)] * 100, began=0, now=100)
+    assert (size.rows(100), size.rows(100, {"slow"}), size.rows(221)) == (16, 500, 500)
+
+
+def test_an_outage_shrinks_no_batch():
+    size = BatchSize(500, lease=60)
+    size.record("default", [Receipt(uuid4(), Outcome.BROKER_DOWN)], began=0, now=100)
+    assert size.rows(100) == 500

@@ -1,0 +1,117 @@
+"""What a relay cannot take, or cannot send in time, does not cost it again at every claim."""
+
+from dataclasses import replace
+from datetime import timedelta
+from time import monotonic
+
+import pytest
+from django.db import connection, transaction
+
+from django_outbox.databases.clock import DatabaseNow, read_clock
+from django_outbox.publishers.base import Outcome
+from django_outbox.relay import loop, policy
+from django_outbox.relay.process import Stop
+from django_outbox.testing import ScriptedPublisher
+from tests.integration.relay.test_relay import enqueued, relay_to, rows
+from tests.support.bulk_rows import fill, text
+from tests.support.rows import LIMITS
+from tests.support.threads import Worker, wait_until
+
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+AN_HOUR_AGO = "now() - interval '1 hour'"
+
+
+def stuck(waiting):
+    """An aggregate whose first message backs off, and what has waited behind it for an hour."""
+    fill(1, "'stuck'", attempts="1", available_at="'2999-01-01'", created_at=AN_HOUR_AGO)
+    fill(waiting, "'stuck'", available_at=AN_HOUR_AGO, created_at=AN_HOUR_AGO)
+
+
+@pytest.fixture
+def start(database, monkeypatch):
+    """Starts a relay to which every claim is slow, and whose cursor lasts so many seconds; gives its publisher."""
+    stop, workers = Stop(), []
+
+    def started(seconds):
+        monkeypatch.setattr(policy, "SLOW_CLAIM", -1)
+        monkeypatch.setattr(policy, "_REREAD_FACTOR", 10**9)
+        monkeypatch.setattr(policy, "_REREAD_CAP", seconds)
+        publisher = ScriptedPublisher()
+        workers.append(Worker(relay_to(publisher).run, stop))
+        enqueued(aggregate="another")
+        wait_until(lambda: rows().published().exists(), "the relay has passed what waits")
+        return publisher
+
+    yield started
+    stop.set()
+    for worker in workers:
+        worker.result()
+
+
+@on_postgresql
+def test_a_claim_from_the_cursor_on_reads_none_of_the_rows_before_it(database):
+    def entries_read():
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class"
+                " WHERE relname LIKE 'django_outbox%'"
+            )
+            return cursor.fetchone()[0]
+
+    stuck(5000)
+    fill(10, text("n"))
+    resumed = replace(LIMITS, due_since=read_clock(database.alias) - timedelta(minutes=30))
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
+        before = entries_read()
+        assert len(database.claim(resumed, "host:1")) == 10
+        assert database.seconds_until_due(resumed) > 0
+        with_cursor = entries_read() - before
+        assert database.claim(LIMITS, "host:1") is None
+        without = entries_read() - before - with_cursor
+    assert with_cursor < 2500 < 5000 < without
+
+
+@on_postgresql
+def test_an_aggregate_that_comes_free_goes_out_in_order_before_the_cursor_ends(start):
+    stuck(3)
+    publisher = start(3600)
+    fill(1, available_at="now() - interval '2 hours'")
+    fill(1, "'stuck'")
+    waiting = rows().filter(aggregate_id="stuck")
+    waiting.filter(attempts=1).update(available_at=DatabaseNow() + timedelta(seconds=1))
+    wait_until(lambda: not waiting.pending().exists(), "all of the aggregate are published")
+    # And no other: the one from two hours ago is behind the cursor.
+    assert [each.id for each in publisher.received[1:]] == [each.message_id for each in waiting]
+
+
+@on_postgresql
+def test_what_is_committed_behind_the_cursor_goes_out_when_that_ends(start, outbox_settings):
+    outbox_settings(POLL_INTERVAL=(60, 3600))
+    publisher = start(0.5)
+    fill(1, "'late'", available_at=AN_HOUR_AGO)
+    fill(1, "'late'")
+    wait_until(lambda: len(publisher.received) == 3, "both are published")
+    assert [each.id for each in publisher.received] == [each.message_id for each in rows()]
+
+
+def test_batches_shrink_to_what_a_publisher_sends_in_time_and_grow_again(
+    database, outbox_settings, monkeypatch
+):
+    outbox_settings(BATCH_SIZE=20, LEASE=6000)
+    spent, seconds_a_message = [], 600
+
+    def slow(message):
+        spent.append(seconds_a_message)
+        return Outcome.CONFIRMED
+
+    def claimed():
+        spent.clear()
+        return relay.run_once().claimed
+
+    monkeypatch.setattr(loop, "monotonic", lambda: monotonic() + sum(spent))
+    enqueued(60)
+    relay = relay_to(ScriptedPublisher(slow))
+    assert [claimed(), claimed(), claimed()] == [20, 4, 4]
+    seconds_a_message = 0
+    assert [claimed(), claimed()] == [4, 20]
