@@ -23,6 +23,8 @@ _NO_WORD = re.compile(r"[\s.*#\x00-\x1f\x7f-\x9f]+")
 
 #: The first word of the topics that calls of Django's own tasks have.
 DJANGO_TASKS = "django-task"
+#: The same for calls of Celery's tasks, and the alias of their publisher.
+CELERY_TASKS = "celery-task"
 
 
 def form_problem(topic: str) -> str | None:

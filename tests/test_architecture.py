@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -153,6 +154,13 @@ def test_every_import_contract_holds() -> None:
         cwd=ROOT,
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_no_import_goes_in_a_circle_not_even_from_inside_a_function() -> None:
+    grimp = pytest.importorskip("grimp", reason="it comes with the dependency group 'lint'")
+    graph = grimp.build_graph("django_outbox", exclude_type_checking_imports=True, cache_dir=None)
+    imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
+    assert set(TopologicalSorter(imports).static_order()) == graph.modules  # or it names the circle
 
 
 def test_every_public_name_can_be_imported_and_has_a_docstring() -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from celery import Celery
 from celery.app.amqp import AMQP
@@ -21,10 +21,7 @@ from kombu.utils.objects import cached_property
 from django_outbox.conf import add_route
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.policies import PublisherConfig
-from django_outbox.routing import Kind, Route
-
-#: The publisher's alias, and the first word of the topic that a task's rows have.
-TASKS: Final = "celery-task"
+from django_outbox.routing import CELERY_TASKS, Kind, Route
 
 #: The base classes that Celery itself gives to tasks.
 _STOCK_TASKS = ("celery.app.task:Task", "celery.contrib.django.task:DjangoTask")
@@ -65,7 +62,7 @@ def send_through_outbox(app: Celery) -> None:
     for made in ("amqp", "Task"):
         app.__dict__.pop(made, None)
     add_route(
-        Route(f"{TASKS}.#", publisher=TASKS, kind=Kind.CELERY_TASK),
+        Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
         PublisherConfig("django_outbox.celery.call_publisher.CallPublisher", {"APP": app}),
     )
 

@@ -25,7 +25,6 @@ from kombu import Producer, Queue
 from kombu.common import Broadcast
 from kombu.utils import json
 
-from django_outbox.celery.app import TASKS
 from django_outbox.cloudevents import TRACE_HEADERS
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
@@ -39,7 +38,7 @@ from django_outbox.exceptions import InvalidIdentifier, UnsendableMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.observers import carried_headers
 from django_outbox.producer import insert, open_transaction, uuid7
-from django_outbox.routing import Kind, fitting_topic, matches
+from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic, matches
 from django_outbox.validation import byte_length, headers_of, identifier_of, json_text
 
 #: The header of a call that names what it keeps its order with: ``headers={"outbox-order-key": "invoice 7"}``.
@@ -225,7 +224,7 @@ def _write(database: Database, task: str, message: Any, kept: _Keeper) -> None:
         message_id,
         topic,
         schema_version=1,
-        aggregate_type="" if order_key is None else TASKS,
+        aggregate_type="" if order_key is None else CELERY_TASKS,
         aggregate_id="" if order_key is None else identifier_of(topic, ORDER_KEY, order_key),
         sequence=None,
         payload=payload_text,
@@ -243,7 +242,7 @@ def _write(database: Database, task: str, message: Any, kept: _Keeper) -> None:
 @lru_cache(maxsize=1024)
 def topic_of_task(task: str) -> str:
     """The topic of a task's rows: its name, as far as a topic can hold it."""
-    return fitting_topic(TASKS, task)
+    return fitting_topic(CELERY_TASKS, task)
 
 
 def _searchable(topic: str, task_id: Any) -> str:

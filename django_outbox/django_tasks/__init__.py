@@ -26,9 +26,6 @@ from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
 
 __all__ = ["OutboxBackend", "non_atomic"]
 
-#: The attribute of functions that run outside of a transaction.
-NON_ATOMIC = "django_outbox_non_atomic"
-
 #: The publisher that runs tasks itself, and the one that takes its place in a project's tests.
 _NO_BROKER = (LOCAL_PUBLISHER, "django_outbox.publishers.locmem.LocMemPublisher")
 
@@ -98,5 +95,5 @@ def non_atomic(function: F) -> F:
 
     Stands below ``@task``. It may run again where its worker dies before it was noted as done.
     """
-    function.__dict__[NON_ATOMIC] = True
+    function.__dict__["django_outbox_non_atomic"] = True
     return function

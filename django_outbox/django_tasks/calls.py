@@ -12,7 +12,7 @@ import socket
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from django.db import Error as DatabaseError
@@ -35,7 +35,6 @@ from django_outbox.consumers.registry import (
 )
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
-from django_outbox.django_tasks import NON_ATOMIC, OutboxBackend, P, R
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.crypto import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.fingerprints import verify_for_writing
@@ -46,6 +45,9 @@ from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRu
 from django_outbox.producer import enqueue, uuid7
 from django_outbox.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.validation import json_text
+
+if TYPE_CHECKING:
+    from django_outbox.django_tasks import OutboxBackend, P, R
 
 #: The consumer that runs tasks.
 CONSUMER: Final = "django-tasks"
@@ -280,7 +282,7 @@ def _attempt(message: Message, run: TaskRun) -> bool:
     __traceback_hide__ = True
     result = _result_of(message, run)
     signals.task_started.send_robust(type(result.task.get_backend()), task_result=result)
-    if not getattr(result.task.func, NON_ATOMIC, False):
+    if not getattr(result.task.func, "django_outbox_non_atomic", False):
         in_transaction = replace(
             consumer_named(CONSUMER),
             mode=Mode.TRANSACTIONAL,

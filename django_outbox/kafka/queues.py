@@ -20,7 +20,6 @@ from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.options import KafkaOptions, read_options
-from django_outbox.kafka.publisher import KafkaPublisher
 from django_outbox.publishers.options import OptionReader, Problem
 from django_outbox.publishers.queue_options import read_queue
 from django_outbox.publishers.registry import publisher_class
@@ -67,10 +66,10 @@ def clusters() -> dict[str, KafkaOptions]:
     found: dict[str, KafkaOptions] = {}
     for alias, config in outbox_settings().publishers.items():
         try:
-            is_kafka = issubclass(publisher_class(config.backend), KafkaPublisher)
-        except (ImportError, TypeError):  # the system checks say what is wrong with it
+            receiver = getattr(publisher_class(config.backend), "receiver", "")
+        except ImportError:  # the system checks say what is wrong with it
             continue
-        if is_kafka:
+        if receiver == "django_outbox.kafka.consumer.make_receiver":
             options, problems = read_options(alias, config.options)
             if options is None:
                 raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
