@@ -35,8 +35,8 @@ class Limits:
     by_priority: bool = False
     """Whether to take Django's tasks alone, the highest priority first."""
     due_since: datetime | None = field(default=None, compare=False)
-    """Where the database ``supports_due_since``: pass over what was due earlier, without reading it. Order
-    holds whatever this is. No part of the rule, which is cached by the other fields."""
+    """Where the database ``supports_due_since``: pass over what was due earlier, unless that would
+    overtake any of it. No part of the rule, which is cached by the other fields."""
 
     @property
     def order(self) -> tuple[str, ...]:

@@ -159,8 +159,11 @@ class AddIndexBesideWriters(AddIndex):
                     [schema_editor.quote_name(model._meta.db_table)],
                 )
                 how["concurrently"] = not (cursor.fetchone() or connection.in_atomic_block)
-            # A build that was interrupted leaves an invalid index behind.
-            schema_editor.remove_index(model, self.index, **how)
+        if not schema_editor.collect_sql:
+            with connection.cursor() as cursor:
+                known = connection.introspection.get_constraints(cursor, model._meta.db_table)
+            if self.index.name in known:  # of a run that was interrupted, and may be invalid
+                schema_editor.remove_index(model, self.index, **how)
         schema_editor.add_index(model, self.index, **how)
 
 

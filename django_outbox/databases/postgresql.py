@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 from uuid import UUID
@@ -190,44 +191,52 @@ DIALECT = Dialect(
 # Served by the partial index (available_at, id) WHERE status = 'pending'. SKIP LOCKED: what somebody
 # else works on is passed over, never waited for. The payload is read of the taken rows only. As an array
 # they are taken once, whatever the plan; joined, a plan made for an empty table takes them for each row.
-_CLAIM = """
-WITH due AS MATERIALIZED (
+_DUE = """
+due AS MATERIALIZED (
     {with_busy}
     SELECT {order}, size, attempts, aggregate_type, aggregate_id FROM {table}
     WHERE status = 'pending' AND available_at <= {now} AND {free}
     ORDER BY {order}
     LIMIT {rows}
     FOR UPDATE SKIP LOCKED
-), taken AS (
+)"""
+_TAKEN = """
+taken AS (
     SELECT id FROM (
         SELECT id, size,
             sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
-        FROM due {not_overtaking}
+        FROM due
     ) AS summed
     WHERE running <= %s OR running = size
-)
+)"""
+_LEASE = """
 UPDATE {table} AS message
 SET lease_token = %s, lease_expires_at = {now} + %s * INTERVAL '1 second', leased_by = %s,
     attempts = attempts + 1
 WHERE message.id = ANY(ARRAY(SELECT id FROM taken))
-RETURNING {returning}
 """
-# A claim that passes over what was due earlier leaves out the aggregates that have a row there: one that was
-# blocked, committed late or requeued. Each is looked up once. By ">=", so that no index but that of fresh
-# rows has the order, whatever the statistics say.
-_NOT_OVERTAKING = """
-WHERE (aggregate_type, aggregate_id) NOT IN (
-    SELECT found.aggregate_type, found.aggregate_id
-    FROM (SELECT DISTINCT aggregate_type, aggregate_id FROM due WHERE aggregate_id <> '') AS wanted,
-    LATERAL (
-        SELECT aggregate_type, aggregate_id, available_at FROM {table}
+_CLAIM = f"WITH {_DUE}, {_TAKEN} {_LEASE} RETURNING {{returning}}"
+# Whether one of the aggregates has a row from before ``Limits.due_since``: one that was blocked, committed
+# late or requeued. Each is looked up once. By ">=", so that no index but that of fresh rows has the order.
+_OVERTAKEN = """
+overtaken AS MATERIALIZED (
+    SELECT FROM (
+        SELECT DISTINCT aggregate_type, aggregate_id FROM due WHERE attempts = 0 AND aggregate_id <> ''
+    ) AS wanted, LATERAL (
+        SELECT available_at FROM {table}
         WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
             AND (aggregate_id, aggregate_type) >= (wanted.aggregate_id, wanted.aggregate_type)
         ORDER BY aggregate_id, aggregate_type, available_at
         LIMIT 1
-    ) AS found
-    WHERE found.available_at < %s
-) OR attempts > 0
+    ) AS earliest
+    WHERE earliest.available_at < %s
+    LIMIT 1
+)"""
+# Where one has, nothing is taken, and a row of NULLs says so.
+_CLAIM_SINCE = f"""
+WITH {_DUE}, {_OVERTAKEN}, {_TAKEN},
+leased AS ({_LEASE} AND NOT EXISTS (SELECT FROM overtaken) RETURNING {{returning}})
+SELECT leased.* FROM leased FULL JOIN overtaken ON FALSE
 """
 # The row anew, under its id: a publication that takes INSERTs alone would not see an UPDATE.
 _CAPTURE_AGAIN = """
@@ -252,7 +261,8 @@ _RETURNING = ", ".join(_AS.get(column, f"message.{column}") for column in CLAIME
 _SETTINGS_OF_THE_CLAIM = """
 set_config('lock_timeout', '{patience}s', TRUE), set_config('tcp_user_timeout', '{patience}s', TRUE),
 set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
-set_config('jit', 'off', TRUE), set_config('synchronous_commit', 'off', TRUE),
+set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
+set_config('synchronous_commit', 'off', TRUE),
 set_config('work_mem',
     greatest(pg_size_bytes(current_setting('work_mem')) / 1024, 65536)::text, TRUE)
 """
@@ -486,11 +496,7 @@ class PostgreSQL(Database):
         since = (limits.due_since,) if limits.due_since else ()
         # The number of rows is not a parameter: a plan that is kept has to know how few they are.
         sql, params = self._claiming(
-            _CLAIM,
-            limits,
-            returning=_RETURNING,
-            rows=limits.rows,
-            not_overtaking=_NOT_OVERTAKING.format(table=self.table) if since else "",
+            _CLAIM_SINCE if since else _CLAIM, limits, returning=_RETURNING, rows=limits.rows
         )
         params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
         try:
@@ -501,7 +507,6 @@ class PostgreSQL(Database):
                 )
             if self._keeps_plans:
                 self._plans.kept(self.connection.connection)
-            return rows
         except DatabaseError as error:
             if is_void_plan(error) and self._give_up_plans():
                 return self._take(limits, lease)
@@ -509,6 +514,8 @@ class PostgreSQL(Database):
                 raise
             self.warn_of_stuck_claim()
             return []
+        would_overtake = bool(rows) and rows[0][0] is None
+        return self._take(replace(limits, due_since=None), lease) if would_overtake else rows
 
     def _isolation(self) -> list[str]:
         """The claim has to see the leases of the claim that it waited for."""

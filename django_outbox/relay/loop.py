@@ -264,6 +264,8 @@ class Relay:
         if in_flight >= self._blocked_at:
             self._blocked_at = inf
         self._in_flight.send(batch)
+        if len(batch) >= limits.rows:
+            self._batch_size.grow(self._in_flight.publishers)
         while self._in_flight.is_first_to_settle and self._settle_next(_RECEIPTS_WAIT):
             pass
         self._in_flight.publish_here()
@@ -305,7 +307,7 @@ class Relay:
         now = monotonic()
         return replace(
             self._limits,
-            rows=self._batch_size.rows(now, full_publishers),
+            rows=self._batch_size.rows(full_publishers),
             due_since=self._cursor.due_since(now),
             reachable=self._breakers.reachable(full_publishers),
             unroutable_apart=now < self._unroutable_until,
@@ -317,7 +319,7 @@ class Relay:
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
         self._may_find_more = True
-        self._in_flight = InFlightBatches(
+        self._in_flight: InFlightBatches = InFlightBatches(
             self.settings,
             self._publishers,
             stop,

@@ -135,19 +135,18 @@ class BatchSize:
     most: int
     lease: float
     """Seconds."""
-    _slow: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """By publisher: the rows that fit, and until when that is believed."""
+    _slow: dict[str, int] = field(default_factory=dict)
+    """By publisher, where fewer fit than ``most``. Powers of two: PostgreSQL keeps a plan for each size."""
 
-    def rows(self, now: float, full_publishers: Collection[str] = ()) -> int:
+    def rows(self, full_publishers: Collection[str] = ()) -> int:
         """For the next claim, which takes nothing for publishers that are full."""
-        return min(
-            (
-                rows
-                for alias, (rows, until) in self._slow.items()
-                if now < until and alias not in full_publishers
-            ),
-            default=self.most,
-        )
+        sizes = (rows for alias, rows in self._slow.items() if alias not in full_publishers)
+        return min(sizes, default=self.most)
+
+    def grow(self, busy_publishers: Collection[str]) -> None:
+        """After a full batch: a slow publisher that has nothing to do keeps no other one's batches small."""
+        for alias in self._slow.keys() - set(busy_publishers):
+            self._fit(alias, 2 * self._slow[alias])
 
     def record(self, alias: str, receipts: Collection[Receipt], began: float, now: float) -> None:
         """A publisher's part of a batch has come back."""
@@ -156,12 +155,13 @@ class BatchSize:
             return
         if not receipts or any(each.outcome is Outcome.BROKER_DOWN for each in receipts):
             return
-        fitting = max(int(len(receipts) * self.lease / 2 / seconds), 1)
-        if fitting >= self.most:
+        self._fit(alias, max(int(len(receipts) * self.lease / 2 / seconds), 1))
+
+    def _fit(self, alias: str, rows: int) -> None:
+        if rows >= self.most:
             self._slow.pop(alias, None)
         else:
-            # A power of two: PostgreSQL keeps a plan for each size.
-            self._slow[alias] = 2 ** (fitting.bit_length() - 1), now + 2 * self.lease
+            self._slow[alias] = 2 ** (rows.bit_length() - 1)
 
 
 # Batch -> rounds: in one round a strictly ordered aggregate has at most one message. Pure.

@@ -94,10 +94,14 @@ class InFlightBatches:
         return len(self._in_flight)
 
     @property
+    def publishers(self) -> Counter[str]:
+        """How many batches each publisher has in flight."""
+        return Counter(each.publisher for each in self._in_flight if each.publisher is not None)
+
+    @property
     def full_publishers(self) -> set[str]:
         """The publishers that have as many batches in flight as they may."""
-        counts = Counter(each.publisher for each in self._in_flight)
-        return {alias for alias, count in counts.items() if alias is not None and count >= DEPTH}
+        return {alias for alias, count in self.publishers.items() if count >= DEPTH}
 
     def send(self, batch: Batch) -> None:
         """Publish each publisher's part in a worker thread. What wants the caller's own waits for ``publish_here``."""

@@ -95,11 +95,7 @@ def test_a_claim_that_passes_over_what_was_due_earlier_overtakes_none_of_it(
     OutboxMessage.objects.update(available_at=DatabaseNow() - timedelta(hours=1))
     put(database, "a2", "b1", "-2", "b2")
     resumed = replace(LIMITS, due_since=read_clock(database.alias) - timedelta(minutes=30))
-    taken = take(database, resumed), take(database)
-    if database.supports_due_since:
-        assert taken == ("b1 -2 b2", "a1 -1 a2")
-    else:
-        assert taken == ("a1 -1 a2 b1 -2 b2", "")
+    assert take(database, resumed) == "a1 -1 a2 b1 -2 b2"
 
 
 def test_a_retry_is_on_time_where_what_waits_for_it_is_passed_over(database: Database) -> None:

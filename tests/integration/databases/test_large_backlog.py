@@ -12,11 +12,14 @@ from django.db import connection
 
 from django_outbox.batches import Batch, Limits
 from django_outbox.databases import Database
+from django_outbox.databases.clock import read_clock
 from tests.support.bulk_rows import fill, text
 from tests.support.plans import explain
 from tests.support.rows import LIMITS
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+on_every_database = pytest.mark.parametrize(
+    "database", ["postgresql", "mysql", "sqlite"], indirect=True
+)
 
 WAITING, IN_FLIGHT, OTHERS = 200_000, 2_000, 50
 
@@ -33,6 +36,7 @@ def backlog(database: Database) -> Database:
     return database
 
 
+@on_every_database
 def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_for_each_row(
     backlog: Database,
 ) -> None:
@@ -59,6 +63,7 @@ def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_
         assert "USING INDEX django_outbox_busy" in plan
 
 
+@on_every_database
 def test_the_most_urgent_task_is_found_without_sorting_those_that_wait(database: Database) -> None:
     fill(5000, niceness="n % 7")
     fill(1, niceness="-1", sequence="42")
@@ -66,6 +71,21 @@ def test_the_most_urgent_task_is_found_without_sorting_those_that_wait(database:
     assert [claimed.message.sequence for claimed in batch.claimed] == [42]
     [line] = [line for line in plan.splitlines() if "django_outbox_tasks" in line]
     assert "filesort" not in line
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_statistics_of_an_outbox_without_pending_rows_lead_no_claim_to_sort_a_backlog(
+    database: Database,
+) -> None:
+    fill(3000, text("n"), status="'published'", published_at="now()")
+    with connection.cursor() as cursor:
+        cursor.execute(f"VACUUM ANALYZE {database.table}")
+    since = read_clock(database.alias)
+    fill(10_000, text("n"), niceness="0")
+    _, resumed = claim_with_its_plan(database, replace(LIMITS, due_since=since))
+    _, by_priority = claim_with_its_plan(database, replace(LIMITS, by_priority=True))
+    assert "using django_outbox_fresh" in resumed
+    assert "using django_outbox_tasks" in by_priority
 
 
 def claim_with_its_plan(database: Database, limits: Limits = LIMITS) -> tuple[Batch | None, str]:

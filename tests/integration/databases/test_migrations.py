@@ -41,6 +41,13 @@ def test_the_tables_go_and_come_back(database: Database) -> None:
     assert database.claim(LIMITS, "host:1") is not None
 
 
+def test_building_indexes_can_be_repeated_after_it_was_interrupted(database: Database) -> None:
+    call_command("migrate", "django_outbox", "0009", fake=True, verbosity=0)
+    migrate("0010")
+    call_command("migrate", "django_outbox", fake=True, verbosity=0)
+    test_each_database_has_the_indexes_it_can_have(database)
+
+
 def test_the_models_are_what_the_migrations_make(database: Database) -> None:
     call_command("makemigrations", "django_outbox", check=True, dry_run=True, verbosity=0)
 

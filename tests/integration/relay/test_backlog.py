@@ -62,7 +62,7 @@ def test_a_claim_from_the_cursor_on_reads_none_of_the_rows_before_it(database):
     fill(10, text("n"))
     resumed = replace(LIMITS, due_since=read_clock(database.alias) - timedelta(minutes=30))
     with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute("SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
+        database.walk_indexes(cursor)
         before = entries_read()
         assert len(database.claim(resumed, "host:1")) == 10
         assert database.seconds_until_due(resumed) > 0
@@ -90,8 +90,7 @@ def test_what_is_committed_behind_the_cursor_goes_out_when_that_ends(start, outb
     outbox_settings(POLL_INTERVAL=(60, 3600))
     publisher = start(0.5)
     fill(1, "'late'", available_at=AN_HOUR_AGO)
-    fill(1, "'late'")
-    wait_until(lambda: len(publisher.received) == 3, "both are published")
+    wait_until(lambda: len(publisher.received) == 2, "it is published")
     assert [each.id for each in publisher.received] == [each.message_id for each in rows()]
 
 

@@ -137,10 +137,15 @@ def test_late_news_of_an_outage_that_is_over_does_not_open_the_breaker_again():
 def test_a_slow_publisher_shrinks_no_batch_that_has_nothing_for_it_nor_for_ever():
     size = BatchSize(500, lease=60)
     size.record("slow", [Receipt(uuid4(), Outcome.CONFIRMED)] * 100, began=0, now=100)
-    assert (size.rows(100), size.rows(100, {"slow"}), size.rows(221)) == (16, 500, 500)
+    assert (size.rows(), size.rows({"slow"})) == (16, 500)
+    size.grow({"slow", "fast"})
+    assert size.rows() == 16
+    for _ in range(5):
+        size.grow({"fast"})
+    assert size.rows() == 500
 
 
 def test_an_outage_shrinks_no_batch():
     size = BatchSize(500, lease=60)
     size.record("default", [Receipt(uuid4(), Outcome.BROKER_DOWN)], began=0, now=100)
-    assert size.rows(100) == 500
+    assert size.rows() == 500
