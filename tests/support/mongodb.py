@@ -49,11 +49,11 @@ class MongoDBServer:
             stdout=subprocess.DEVNULL,
             **user,
         )
-        if not is_standalone:
-            member = {"_id": 0, "host": f"127.0.0.1:{self.port}"}
-            with pymongo.MongoClient("127.0.0.1", self.port, directConnection=True) as client:
+        with pymongo.MongoClient("127.0.0.1", self.port, directConnection=True) as client:
+            if not is_standalone:
+                member = {"_id": 0, "host": f"127.0.0.1:{self.port}"}
                 client.admin.command("replSetInitiate", {"_id": "rs0", "members": [member]})
-                self._wait_until_elected(client)
+            self._wait_until_elected(client)
 
     @property
     def url(self) -> str:
@@ -94,6 +94,7 @@ def mongodb(django_db_blocker: DjangoDbBlocker) -> Iterator[dict[str, Any]]:
                 make_collections(apps.get_app_config(app), using="default")
         yield settings
     finally:
+        close_clients()
         server.stop()
 
 
@@ -121,10 +122,17 @@ def default_at(settings: dict[str, Any]) -> Iterator[None]:
         _lead_to(before)
 
 
+def close_clients() -> None:
+    """Close those that the backend keeps by alias: they outlive its connections, and their server."""
+    from django_mongodb_backend.base import DatabaseWrapper
+
+    while DatabaseWrapper._connection_pools:
+        DatabaseWrapper._connection_pools.popitem()[1].close()
+
+
 def _lead_to(settings: dict[str, Any]) -> None:
     connection: Any = connections["default"]
-    if connection.vendor == "mongodb":
-        connection.close_pool()
     connection.close()
+    close_clients()
     del connections["default"]
     connections.settings["default"] = {**settings}
