@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -155,11 +156,16 @@ def _of_instance(topic: str, instance: Model) -> tuple[str, Any]:
     return concrete._meta.label_lower, instance.pk
 
 
+def _is_object_id(value: object) -> bool:
+    """Whether it is the key of a document of MongoDB. Who has one has imported ``bson``."""
+    return isinstance(value, getattr(sys.modules.get("bson"), "ObjectId", ()))
+
+
 def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
     """An id as text: at most 255 bytes, no control characters."""
     if isinstance(value, str):
         text = _exact_text(value)
-    elif _is_whole(value) or isinstance(value, UUID):
+    elif _is_whole(value) or isinstance(value, UUID) or _is_object_id(value):
         text = str(value)
     else:
         kind = type(value).__name__
@@ -419,7 +425,7 @@ class _Encoder(DjangoJSONEncoder):
     def default(self, o: Any) -> Any:
         if isinstance(o, Decimal) and not o.is_finite():
             raise ValueError("not a number")
-        return super().default(o)
+        return str(o) if _is_object_id(o) else super().default(o)
 
 
 # Separators as jsonb writes them, so that the size is the size as stored.
