@@ -15,6 +15,7 @@ from typing import Any
 from django.core.exceptions import EmptyResultSet, FieldError
 from django.db import IntegrityError, models, router
 from django.db.models import Case, F, Lookup, Q, Value, When
+from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import GreaterThan, IsNull
 from django.db.models.query_utils import DeferredAttribute
@@ -24,7 +25,7 @@ from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.fingerprints import verify_for_searching, verify_for_writing
 from django_outbox.encryption.keyrings import Key, blind_tag
 from django_outbox.encryption.normalisers import folds_case, normalise, pinned
-from django_outbox.encryption.queries import EncryptedCol, label_of
+from django_outbox.encryption.queries import label_of
 
 #: What follows a tag in a stored value.
 _MARK = f"{crypto.BAR}{crypto.VERSION}."
@@ -191,8 +192,41 @@ class BlindExact(Lookup):
     def as_sql(self, compiler: Any, connection: Any) -> Any:
         """The index column among the tags of the value under every active index key."""
         __traceback_hide__ = True
+        field, tags, clear = self._asked(connection.alias)
+        name, name_params = compiler.compile(field.blind_index.get_col(self.lhs.alias))
+        sql = f"{name} IN ({_placeholders(tags)})"
+        params = [*name_params, *tags]
+        if not allows_plaintext(field.seal_context):
+            return sql, params
+        # NOT(…) of a clear row, whose tag is NULL, must be true.
+        sql, params = f"({name} IS NOT NULL AND {sql})", [*name_params, *params]
+        if clear:
+            raw, raw_params = compiler.compile(self.lhs)
+            sql = f"({sql} OR {raw} IN ({_placeholders(clear)}))"
+            params += [*raw_params, *clear]
+        return sql, params
+
+    def as_mql(self, compiler: Any, connection: Any, as_expr: bool = False) -> Any:
+        """The same for django-mongodb-backend."""
+        __traceback_hide__ = True
+        field, tags, clear = self._asked(connection.alias)
+        either: list[dict[str, Any]] = []
+        for column, texts in ((field.blind_index.get_col(self.lhs.alias), tags), (self.lhs, clear)):
+            if not texts:
+                continue
+            name = column.as_mql(compiler, connection, as_expr=as_expr)
+            if as_expr:
+                either.append({"$in": [name, {"$literal": texts}]})
+            else:  # A unique index is partial there, and serves only who names the type.
+                either.append({name: {"$in": texts, "$type": "string"}})
+        return {"$or": either}
+
+    def _asked(self, using: str) -> tuple[Any, list[str], list[str]]:
+        """The field, the tags that are looked for, and the values too while some may be clear."""
+        __traceback_hide__ = True
         column = self.lhs
-        if not isinstance(column, EncryptedCol):
+        # Not by its class: django-mongodb-backend makes columns of its own for a join.
+        if not (isinstance(column, Col) and hasattr(column.target, "is_encrypted")):
             raise FieldError(
                 f"{column.output_field} is encrypted: filter by the column itself, not by what a"
                 " query made of it."
@@ -202,22 +236,9 @@ class BlindExact(Lookup):
         texts = list(map(field.index_text, self.values()))
         if not texts:
             raise EmptyResultSet
-        index = field.blind_index
-        tags = list(chain.from_iterable(map(index.tags, texts, repeat(connection.alias))))
-        name, name_params = compiler.compile(index.get_col(column.alias))
-        sql = f"{name} IN ({_placeholders(tags)})"
-        params = [*name_params, *tags]
-        if not allows_plaintext(field.seal_context):
-            return sql, params
-        # NOT(…) of a clear row, whose tag is NULL, must be true.
-        sql, params = f"({name} IS NOT NULL AND {sql})", [*name_params, *params]
+        tags = list(chain.from_iterable(map(field.blind_index.tags, texts, repeat(using))))
         # A text that is sealed to the letter is no clear value: it would find the row that it was copied from.
-        clear = list(compress(texts, map(field.is_clear, texts, repeat(connection.alias))))
-        if clear:
-            raw, raw_params = compiler.compile(column)
-            sql = f"({sql} OR {raw} IN ({_placeholders(clear)}))"
-            params += [*raw_params, *clear]
-        return sql, params
+        return field, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))
 
     def values(self) -> Iterable[Any]:
         """The values asked for."""

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import repeat
 from typing import Any, NamedTuple, TypeVar
 
 from django.db import connections
+from django.db.models import Value
+from django.db.models.lookups import Exact
+
+from django_outbox.encryption.queries import stored_text
 
 #: What one statement carries at most, in rows and in characters. MariaDB refuses more than 16 MiB.
 _ROWS, _CHARACTERS = 1000, 2**20
@@ -44,13 +49,7 @@ def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) ->
     __traceback_hide__ = True  # What was read may be in clear.
     connection = connections[using]
     if connection.vendor == "mongodb":
-        rows = fields[0].model._base_manager.using(using)
-        return sum(
-            rows.filter(pk=change.pk).update(
-                **dict(zip((field.name for field in fields), change.new, strict=True))
-            )
-            for change in changes
-        )
+        return sum(map(_update_document, repeat(fields), changes, repeat(using)))
     quote, is_mysql = connection.ops.quote_name, connection.vendor == "mysql"
     meta = fields[0].model._meta
     table = quote(meta.db_table)
@@ -94,4 +93,13 @@ def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) ->
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
         written: int = cursor.rowcount
+    return written
+
+
+def _update_document(fields: Sequence[Any], change: Change, using: str) -> int:
+    __traceback_hide__ = True
+    row = fields[0].model._base_manager.using(using).filter(pk=change.pk)
+    if change.old is not None:
+        row = row.filter(Exact(stored_text(fields[0]), Value(change.old)))
+    written: int = row.update(**dict(zip((each.name for each in fields), change.new, strict=True)))
     return written

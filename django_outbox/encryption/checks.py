@@ -7,6 +7,7 @@ again; each has its line in docs/reference/checks.md.
 from __future__ import annotations
 
 import stat
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,7 +19,7 @@ from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage
 from django.db import DatabaseError, connections, router, transaction
-from django.db.models import NOT_PROVIDED, Model, Q
+from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
 
 from django_outbox.encryption import conf, crypto, fingerprints, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
@@ -296,13 +297,29 @@ def _check_field(field: EncryptedField) -> Iterator[CheckMessage]:
 
 
 def _check_database(field: EncryptedField) -> Iterator[CheckMessage]:
-    alias = router.db_for_write(field.model)
-    if alias in connections.settings and connections[alias].vendor == "mongodb":
+    """What cannot be done on MongoDB."""
+    label = label_of(field)
+    # Where nobody has imported the backend's models, no model is one of them.
+    embedded = getattr(sys.modules.get("django_mongodb_backend.models"), "EmbeddedModel", ())
+    if issubclass(field.model, embedded):
         text = (
-            f"{label_of(field)} is encrypted and written to MongoDB ({alias!r}): there it cannot be searched by a"
-            " blind index, comparisons of its tokens are not refused, and no other key reaches its values."
+            f"{label} is encrypted inside of an embedded model: its keys would be counted nowhere, and"
+            " given up while they are in use."
         )
-        hint = "Keep the model in another database, or use MongoDB's own Queryable Encryption."
+        hint = "Move it to the model that has the collection, or use an EncryptedJSONField there."
+        yield _message("E033", text, hint, field)
+        return
+    alias = router.db_for_write(field.model)
+    if alias not in connections.settings or connections[alias].vendor != "mongodb":
+        return
+    if not apps.is_installed("django_outbox.mongodb"):
+        text = f"{label} is encrypted and written to MongoDB ({alias!r}): nobody keeps its fingerprints and tags."
+        hint = "Add 'django_outbox.mongodb' to INSTALLED_APPS, and run migrate."
+        yield _message("E033", text, hint, field)
+    is_text = isinstance(field, CharField | TextField)
+    if not is_text and not conf.settings_problems() and conf.allows_plaintext(field.seal_context):
+        text = f"{label} cannot be sealed in its place: no migration turns its values into text on MongoDB."
+        hint = "Take it out of ALLOW_PLAINTEXT. Add an encrypted field beside the clear one, and copy the values."
         yield _message("E033", text, hint, field)
 
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from django.core.exceptions import ValidationError
 from django.db import DatabaseError, models
+from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import crypto
@@ -51,7 +52,7 @@ from django_outbox.encryption.masking import (
     must_open,
     refuse_mask,
 )
-from django_outbox.encryption.queries import EncryptedCol, expression_to_save
+from django_outbox.encryption.queries import EncryptedCol, expression_to_save, stored_text
 
 logger = logging.getLogger("django_outbox.encryption")
 
@@ -410,14 +411,10 @@ def _pk_of_row_with(field: Any, raw: str, connection: Any) -> object:
     For errors alone: Django hands a column's value to its field without the row, and
     ``values_list("tax_id")`` does not even select the key. Tokens are random, so the text is the row's own.
     """
-    meta = field.model._meta
-    quote = connection.ops.quote_name
-    columns = ", ".join(quote(part.column) for part in meta.pk_fields)
-    table, column = quote(meta.db_table), quote(field.column)
+    __traceback_hide__ = True
+    rows = field.model._base_manager.using(connection.alias).order_by()
+    found = rows.filter(Exact(stored_text(field), models.Value(raw))).values_list("pk", flat=True)
     try:
-        with connection.cursor() as cursor:
-            cursor.execute(f"SELECT {columns} FROM {table} WHERE {column} = %s", [raw])
-            row = cursor.fetchone()
+        return next(iter(found[:1]), None)
     except DatabaseError:
         return None
-    return row[0] if row is not None and len(row) == 1 else row

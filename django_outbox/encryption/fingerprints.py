@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from django.db import Error, ProgrammingError, connections, router, transaction
+from django.db import Error, IntegrityError, ProgrammingError, connections, router, transaction
 from django.db.models.functions import Now
 
 from django_outbox.encryption import conf
@@ -268,8 +268,13 @@ def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:
         ring=ring.name, kid=key.kid, fingerprint=key.fingerprint, canary=_canary(key, ring)
     )
     if not connections[home].features.supports_ignore_conflicts:
-        # MongoDB: where another process is first, the whole transaction fails, and can be run again.
-        fresh.save(using=home, force_insert=True)
+        try:
+            fresh.save(using=home, force_insert=True)
+        except IntegrityError:
+            # MongoDB, and another process was first. That ends a transaction, which can be run again.
+            if getattr(connections[home], "in_atomic_block_mongo", False):
+                raise
+            return rows.get(ring=ring.name, kid=key.kid)
         return fresh
     # Another process may be first: then its row counts.
     rows.bulk_create([fresh], ignore_conflicts=True)

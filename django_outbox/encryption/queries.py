@@ -15,7 +15,7 @@ from itertools import repeat
 from typing import Any
 
 from django.core.exceptions import FieldError
-from django.db.models import Case, Count, F, Field, Model, Subquery, Value, When
+from django.db.models import Case, Count, F, Field, Model, Subquery, TextField, Value, When
 from django.db.models.constants import LOOKUP_SEP
 from django.db.models.expressions import Col, ExpressionWrapper, OrderBy, Ref
 from django.db.models.functions import Cast, Coalesce
@@ -36,6 +36,11 @@ class EncryptedCol(Col):
         """The column's name. Raises ``FieldError`` where the query compares stored values."""
         refuse_comparisons(compiler)
         return super().as_sql(compiler, connection)
+
+    def as_mql(self, compiler: Any, connection: Any, **options: Any) -> Any:
+        """The same for django-mongodb-backend."""
+        refuse_comparisons(compiler)
+        return super().as_mql(compiler, connection, **options)  # type: ignore[misc]  # that backend adds it
 
 
 def refuse_comparisons(compiler: Any) -> None:
@@ -80,6 +85,11 @@ def sealed_field(expression: Any) -> Any:
     except FieldError:
         return None  # Of mixed types: Django reports it where it matters.
     return field if hasattr(field, "is_encrypted") else None
+
+
+def stored_text(field: Any) -> Any:
+    """The text of the field's column in a query, not opened."""
+    return ExpressionWrapper(F(field.name), output_field=TextField())
 
 
 def label_of(field: Any) -> str:
@@ -254,6 +264,30 @@ def _refuse_copies(query: Any) -> None:
         _refuse_computing(resolved)
 
 
+class _Literal(Value):
+    """A value for an encrypted column. django-mongodb-backend would write a ``Value`` as it is, in clear."""
+
+    for_save = True
+
+    def as_mql(self, compiler: Any, connection: Any, **options: Any) -> Any:
+        __traceback_hide__ = True
+        return {"$literal": self.output_field.get_db_prep_save(self.value, connection)}
+
+
+def literal_to_insert(field: Any, prepared: Any, connection: Any) -> Any:
+    """The stored text for a database that computes nothing in an INSERT. Raises ``FieldError``."""
+    __traceback_hide__ = True
+    if isinstance(prepared, _Literal):
+        return field.get_db_prep_save(prepared.value, connection)
+    if hasattr(prepared, "resolve_expression"):
+        # The driver's own refusal would print the values in it.
+        raise FieldError(
+            f"{label_of(field)} is encrypted: {connection.display_name} computes no"
+            f" {type(prepared).__name__} for a new row. Work the value out in Python."
+        )
+    return prepared
+
+
 def expression_to_save(field: Any, expression: Any) -> Any:
     """The expression as it may be written to the encrypted field.
 
@@ -263,7 +297,9 @@ def expression_to_save(field: Any, expression: Any) -> Any:
     __traceback_hide__ = True
     match expression:
         case Value():
-            expression.output_field = field
+            return _Literal(expression.value, field)
+        case Cast():  # Stored values are text already, and MongoDB would cut them to max_length.
+            return expression_to_save(field, expression.get_source_expressions()[0])
         case Col() if getattr(expression.target, "seal_context", None) == field.seal_context:
             pass
         case Case():
@@ -271,7 +307,7 @@ def expression_to_save(field: Any, expression: Any) -> Any:
                 case.result = expression_to_save(field, case.result)
             expression.default = expression_to_save(field, expression.default)
             expression.output_field = field
-        case Coalesce() | Cast() | ExpressionWrapper():
+        case Coalesce() | ExpressionWrapper():
             sources = expression.get_source_expressions()
             # map() has no frame of its own, whose variables an exception page would show.
             saved = list(map(expression_to_save, repeat(field, len(sources)), sources))

@@ -32,10 +32,8 @@ from django.db.models import (
     Case,
     Count,
     ExpressionWrapper,
-    F,
     Model,
     Q,
-    TextField,
     Value,
     When,
 )
@@ -59,6 +57,7 @@ from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.keyrings import KID_LENGTH, Key, KeyState
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.queries import stored_text
 
 
 def encrypted_fields(models: Iterable[type[Model]]) -> Iterator[EncryptedField]:
@@ -423,9 +422,13 @@ class FieldSource:
                 failures.append(Failure(pk, "a clear value that is none of the field's type."))
         changed, raced = len(changes), 0
         if not task.dry_run:
-            raced, refused = self._write(changes, task.using)
-            changed -= raced + len(refused)
-            failures += refused
+            # On MongoDB a value that is refused would not take those before it back.
+            one_by_one = connections[task.using].vendor == "mongodb"
+            for together in [[each] for each in changes] if one_by_one else [changes]:
+                overtaken, refused = self._write(together, task.using)
+                raced += overtaken
+                changed -= overtaken + len(refused)
+                failures += refused
         end = batch[-1][0] if len(batch) == task.limit else None
         return Step(end, changed, raced, tuple(failures))
 
@@ -490,7 +493,7 @@ class FieldSource:
     @property
     def _stored(self) -> Any:
         """The column's text, not opened."""
-        return ExpressionWrapper(F(self.field.name), output_field=TextField())
+        return stored_text(self.field)
 
     # Writing.
 

@@ -17,9 +17,16 @@ class MongoDBConfig(AppConfig):
 
     def ready(self) -> None:
         """Listen to what happens on databases of MongoDB. Nothing changes on others."""
+        from django_mongodb_backend.introspection import DatabaseIntrospection
+
         from django_outbox.mongodb import documents, sessions  # they need the models
 
+        DatabaseIntrospection.get_migratable_models = documents.models_with_collections
         connection_created.connect(sessions.end_after_failed_commit)
+        if apps.is_installed("django_outbox.encryption"):
+            from django_outbox.mongodb import tags
+
+            tags.install()
         for app in documents.APPS:
             if apps.is_installed(app):
                 config = next(each for each in apps.get_app_configs() if each.name == app)

@@ -10,8 +10,9 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from django.apps import AppConfig
-from django.db import connections
+from django.apps import AppConfig, apps
+from django.db import connections, router
+from django.db.backends.base.introspection import BaseDatabaseIntrospection
 from django.db.models import Model, UniqueConstraint
 from django.db.models.functions import Now
 from django.db.models.sql import Query
@@ -44,6 +45,14 @@ def make_collections(sender: AppConfig, using: str, **kwargs: Any) -> None:
             database.create_collection(name)
         for name, indexes in names.items():
             database[name].create_indexes(indexes)
+
+
+def models_with_collections(introspection: Any) -> Iterator[type[Model]]:
+    """What ``flush`` empties, as Django's test cases do there. Django overlooks ours: no migration makes them."""
+    yield from BaseDatabaseIntrospection.get_migratable_models(introspection)
+    for config in apps.get_app_configs():
+        if config.name in APPS:
+            yield from router.get_migratable_models(config, introspection.connection.alias)
 
 
 def _indexes(model: type[Model]) -> Iterator[IndexModel]:

@@ -7,6 +7,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
 
 from django_outbox import enqueue
@@ -61,6 +62,21 @@ def test_a_change_and_its_event_are_committed_or_rolled_back_together(database: 
         raise LookupError
     assert numbers() == [1]
     assert [each.pk for each in OutboxMessage.objects.all()] == [kept.pk]
+
+
+def test_an_object_id_names_an_aggregate_and_is_text_in_a_payload(database: Database) -> None:
+    key = business().insert_one({"number": 1}).inserted_id
+    with database.atomic():
+        enqueue("invoice.issued", {"id": key}, aggregate=("invoice", key))
+    row = OutboxMessage.objects.get()
+    assert (row.aggregate_id, row.payload) == (str(key), {"id": str(key)})
+
+
+def test_flush_empties_the_outbox_as_djangos_test_cases_expect(database: Database) -> None:
+    with database.atomic():
+        enqueue("invoice.issued", {})
+    call_command("flush", interactive=False, inhibit_post_migrate=True)
+    assert OutboxMessage.objects.count() == 0
 
 
 def test_djangos_own_atomic_is_refused_with_the_name_of_the_right_one(database: Database) -> None:

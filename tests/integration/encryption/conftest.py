@@ -6,9 +6,11 @@ import base64
 import gc
 import os
 from collections.abc import Callable, Iterator
+from itertools import count
 from typing import Any
 
 import pytest
+from django.apps import apps
 from django.db import connection
 from django.db.models import Model
 
@@ -57,6 +59,28 @@ def fresh_rings(rings: Callable[..., None]) -> None:
 
 
 @pytest.fixture
+def database(database: Database, monkeypatch: pytest.MonkeyPatch) -> Database:
+    """On MongoDB the models of these tests get collections, and the numbers that are their ids elsewhere."""
+    if connection.vendor == "mongodb":
+        known, numbers = connection.introspection.table_names(), count(1)
+        for model in apps.get_app_config("encryptionapp").get_models():
+            meta = model._meta
+            monkeypatch.setattr(meta.pk, "get_pk_value_on_save", lambda _: next(numbers))
+            monkeypatch.setattr(meta, "db_returning_fields", meta.db_returning_fields[1:])
+            if meta.db_table not in known:
+                with connection.schema_editor() as editor:
+                    editor.create_model(model)
+    return database
+
+
+@pytest.fixture
+def sql(database: Database) -> None:
+    """For tests of what MongoDB does not have: statements, savepoints, upserts, schemas."""
+    if connection.vendor == "mongodb":
+        pytest.skip("needs SQL")
+
+
+@pytest.fixture
 def closed_cursors(database: Database) -> Iterator[None]:
     """Let go of cursors that an error left half read while their connection is still open."""
     gc.freeze()  # only what this test makes need be looked through
@@ -67,6 +91,10 @@ def closed_cursors(database: Database) -> Iterator[None]:
 
 def stored(instance: Model, name: str) -> str | None:
     """What stands in the instance's column, not opened."""
+    if connection.vendor == "mongodb":
+        return connection.get_collection(instance._meta.db_table).find_one({"id": instance.pk})[
+            name
+        ]
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT {connection.ops.quote_name(name)} FROM {instance._meta.db_table} WHERE id = %s",
@@ -78,6 +106,14 @@ def stored(instance: Model, name: str) -> str | None:
 
 def put_stored(instance: Model, name: str, value: str | None) -> None:
     """Write a column behind the field's back."""
+    if connection.vendor == "mongodb":
+        members = {name: value}
+        if index := getattr(instance._meta.get_field(name), "blind_index", None):
+            tag, bar, _ = (value or "").partition("|ob1.")
+            members[index.column] = tag if bar else None
+        documents = connection.get_collection(instance._meta.db_table)
+        documents.update_one({"id": instance.pk}, {"$set": members})
+        return
     with connection.cursor() as cursor:
         cursor.execute(
             f"UPDATE {instance._meta.db_table} SET {connection.ops.quote_name(name)} = %s"

@@ -30,12 +30,12 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.rotation import FieldSource, Task, reencrypt
-from tests.conftest import EVERY_DATABASE
+from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything, Legacy
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
     pytest.mark.usefixtures("closed_cursors"),
 ]
 
@@ -474,6 +474,7 @@ def test_a_value_whose_key_is_not_at_hand_is_not_taken_for_a_clear_one(rings: An
         assert stored(row, "surname") == before
 
 
+@pytest.mark.usefixtures("sql")
 def test_clear_values_of_other_types_are_read_as_each_database_writes_them(rings: Any):
     """What a column of the plain type becomes when it is altered to text."""
     rings(

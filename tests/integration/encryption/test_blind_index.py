@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 from unittest.mock import patch
 
@@ -14,15 +15,16 @@ from django.db import IntegrityError, connection, models, transaction
 from django.db.models import Case, Count, Exists, F, OuterRef, Q, Value, When
 from django.test.utils import isolate_apps
 
+from django_outbox.databases import database_for
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, rotation
 from django_outbox.encryption.blind_index import tag_of, tags_of
 from django_outbox.encryption.rotation import FieldSource
-from tests.conftest import EVERY_DATABASE
+from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Branch, Customer, Everything, Order, Twin
 from tests.integration.encryption.conftest import entry, put_stored, stored
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
     pytest.mark.usefixtures("database"),
 ]
 
@@ -100,7 +102,7 @@ def assert_twins_agree() -> None:
         sealed, clear = (sorted(o.pk for o in ask(name)) for name in ("customer", "twin"))
         assert sealed == clear, question
     for tax_id in ["11111111110", "88888888880"]:
-        with transaction.atomic():
+        with suppress(InterruptedError), database_for("default").atomic():
             answers = [
                 m.objects.get_or_create(tax_id=tax_id, defaults={"name": "new"})
                 for m in (Customer, Twin)
@@ -112,7 +114,7 @@ def assert_twins_agree() -> None:
                 for m in (Customer, Twin)
             ]
             assert [created for _, created in answers] == [False, False]
-            transaction.set_rollback(True)
+            raise InterruptedError  # rolls back
     for model in (Customer, Twin):
         with pytest.raises(IntegrityError), transaction.atomic():
             model.objects.create(tax_id="11111111110")
@@ -154,6 +156,7 @@ def test_half_way_through_a_rotation_a_value_is_still_unique(rings: Any):
 
 
 @pytest.mark.parametrize("how", ["ignore_conflicts", "update_conflicts"])
+@pytest.mark.usefixtures("sql")
 def test_half_way_through_a_rotation_an_upsert_is_refused_and_writes_no_value_twice(
     how: str, rings: Any
 ):

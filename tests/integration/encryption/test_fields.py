@@ -20,12 +20,12 @@ from django.db.models.functions import Coalesce, Concat, Lower
 from django_outbox.encryption import EncryptedCharField, stored_values
 from django_outbox.encryption.exceptions import DecryptionFailed
 from django_outbox.encryption.masking import StoredValue
-from tests.conftest import EVERY_DATABASE
+from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Employee, Everything, Order, Twin, Visitor
 from tests.integration.encryption.conftest import put_stored, stored
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
     pytest.mark.usefixtures("closed_cursors"),
 ]
 
@@ -109,6 +109,7 @@ def test_bulk_update_to_null_and_falsy_values():
     assert stored(row, "text") is None
 
 
+@pytest.mark.usefixtures("sql")
 def test_an_upsert_seals_the_new_value():
     if connection.vendor == "mysql":
         conflict: dict[str, Any] = {}
@@ -197,7 +198,8 @@ def test_values_values_list_only_and_defer():
     assert Customer.objects.only("name").get().notes == "secret"
     assert Customer.objects.defer("notes").get().notes == "secret"
     assert next(iter(Customer.objects.defer("tax_id").iterator())).tax_id == "123"
-    assert Customer.objects.raw("SELECT * FROM encryptionapp_customer")[0].notes == "secret"
+    if connection.vendor != "mongodb":
+        assert Customer.objects.raw("SELECT * FROM encryptionapp_customer")[0].notes == "secret"
 
 
 def test_related_rows_are_opened_too():

@@ -14,12 +14,12 @@ from django_outbox.encryption import fingerprints
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.models import KeyFingerprint
-from tests.conftest import EVERY_DATABASE
+from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer
-from tests.integration.encryption.conftest import entry, wrong_entry
+from tests.integration.encryption.conftest import entry, stored, wrong_entry
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
     pytest.mark.usefixtures("database"),
 ]
 
@@ -44,6 +44,7 @@ def test_within_one_transaction_a_new_key_is_looked_up_once(django_assert_num_qu
             Customer.objects.update(notes="y")
 
 
+@pytest.mark.usefixtures("sql")
 def test_a_savepoint_rolled_back_takes_the_record_along_too():
     with transaction.atomic():
         with transaction.atomic():
@@ -55,11 +56,13 @@ def test_a_savepoint_rolled_back_takes_the_record_along_too():
     assert recorded() == {("default", "a")}
 
 
-def test_a_rolled_back_first_value_takes_its_record_along_and_the_next_makes_it_again():
-    with transaction.atomic():
+def test_a_rolled_back_first_value_takes_its_record_along_and_the_next_makes_it_again(
+    database: Any,
+):
+    with suppress(LookupError), database.atomic():
         Customer.objects.create(notes="x")
         assert ("default", "a") in recorded()
-        transaction.set_rollback(True)
+        raise LookupError
     assert not recorded()
     Customer.objects.create(notes="x")
     assert ("default", "a") in recorded()
@@ -77,9 +80,7 @@ def test_a_wrong_key_under_a_known_id_writes_nothing(ring: str, rings: Any):
         with pytest.raises(WrongKey, match="another key than the one first used"):
             write()
     assert list(Customer.objects.values_list("name", flat=True)) == ["first"]
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT count(*) FROM encryptionapp_customer WHERE tax_id LIKE 'i1:%'")
-        assert cursor.fetchone() == (1,)
+    assert (stored(Customer.objects.only("pk").get(), "tax_id") or "").startswith("i1:")
     rings()
     assert Customer.objects.get(tax_id="1").name == "first"
 
@@ -151,6 +152,7 @@ def test_no_query_comes_on_top_in_a_test_case(django_assert_num_queries: Any):
         Customer.objects.update(notes="y")
 
 
+@pytest.mark.usefixtures("sql")
 def test_a_known_key_goes_on_sealing_where_the_table_cannot_be_asked(
     monkeypatch: pytest.MonkeyPatch,
 ):
@@ -205,6 +207,7 @@ def test_threads_that_write_first_agree_on_one_record(database: Any):
     assert Customer.objects.count() == 12
 
 
+@pytest.mark.usefixtures("sql")
 def test_without_the_table_the_error_says_what_to_run(rings: Any):
     table = KeyFingerprint._meta.db_table
     KeyFingerprint._meta.db_table = "not_migrated"

@@ -18,8 +18,9 @@ from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.crypto import seal
 from django_outbox.encryption.exceptions import KeyringError, StillInUse, UnknownKey, WrongKey
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.queries import stored_text
 from django_outbox.encryption.rotation import FieldSource, Task
-from tests.conftest import EVERY_DATABASE
+from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything, Legacy
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 from tests.support import encryption_children as children
@@ -28,7 +29,7 @@ from tests.support.children import Child
 from tests.support.threads import Worker
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
     pytest.mark.usefixtures("closed_cursors"),
 ]
 
@@ -45,14 +46,14 @@ def put_customers(count: int) -> None:
 
 def beginnings(name: str = "tax_id") -> set[str]:
     """How the stored values begin, up to their key's id."""
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT {name} FROM encryptionapp_customer WHERE {name} IS NOT NULL")
-        return {
-            raw.partition(":")[0] + " " + raw.rpartition("|")[2].split(".")[2]
-            if "|" in raw
-            else raw.split(".")[2]
-            for (raw,) in cursor.fetchall()
-        }
+    texts = Customer.objects.values_list(stored_text(Customer._meta.get_field(name)), flat=True)
+    return {
+        raw.partition(":")[0] + " " + raw.rpartition("|")[2].split(".")[2]
+        if "|" in raw
+        else raw.split(".")[2]
+        for raw in texts
+        if raw is not None
+    }
 
 
 @contextmanager
@@ -72,7 +73,15 @@ def before_each_update(do: Callable[[int], None]) -> Iterator[None]:
                 inside = False
         return execute(sql, params, many, context)
 
-    with connection.execute_wrapper(watch):
+    with connection.execute_wrapper(watch), pytest.MonkeyPatch.context() as patch:
+        if connection.vendor == "mongodb":  # whose backend calls no wrappers
+            compiler = connection.ops.compiler("SQLUpdateCompiler")
+            update = compiler.update
+
+            def watched(*arguments: Any) -> Any:
+                return watch(lambda *_: update(*arguments), "UPDATE", (), False, None)
+
+            patch.setattr(compiler, "update", watched)
         yield
 
 
@@ -160,6 +169,7 @@ def test_a_clear_value_that_changed_in_case_or_spaces_alone_is_not_overwritten(
     assert (stored(row, "tax_id") or "").startswith("i1:")
 
 
+@pytest.mark.usefixtures("sql")
 def test_a_batch_that_a_deadlock_took_back_is_tried_again(rings: Any):
     put_customers(4)
     rings(default=[entry("b"), entry("a", "retired")])
@@ -174,6 +184,7 @@ def test_a_batch_that_a_deadlock_took_back_is_tried_again(rings: Any):
     assert beginnings() == {"i1 b"}
 
 
+@pytest.mark.usefixtures("sql")
 def test_killed_in_the_middle_everything_is_readable_and_the_next_run_ends_it(rings: Any):
     put_customers(40)
     before = {c.pk: c.tax_id for c in Customer.objects.all()}
@@ -286,6 +297,7 @@ def elsewhere() -> FieldSource:
     return source(Elsewhere, "notes")
 
 
+@pytest.mark.usefixtures("sql")
 def test_values_are_counted_wherever_the_model_has_them(settings: Any):
     """A table of another schema is in no list, and a router may keep migrations off its database."""
     Customer.objects.create(notes="secret")

@@ -1,0 +1,90 @@
+"""Blind indexes in documents: MongoDB has no generated columns, so what writes a value writes its tag.
+
+Both go in one operation on one document, and cannot differ. Django hands no generated field to a backend, and sends
+no signal for ``update`` or ``bulk_create``: so this wraps the methods by which django-mongodb-backend writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partialmethod
+from typing import Any
+
+from django.db.models.sql import Query
+from django_mongodb_backend.compiler import SQLInsertCompiler, SQLUpdateCompiler
+from django_mongodb_backend.schema import DatabaseSchemaEditor
+
+from django_outbox.encryption import crypto
+from django_outbox.encryption.blind_index import BlindIndexField
+from django_outbox.encryption.fields import EncryptedField
+from django_outbox.encryption.queries import literal_to_insert
+
+
+@cache
+def install() -> None:
+    """Wrap them, once. Nothing changes for models without encrypted fields."""
+    wrappers: list[tuple[type, str, Callable[..., Any]]] = [
+        (SQLInsertCompiler, "insert", _insert),
+        (SQLUpdateCompiler, "update", _update),
+        (DatabaseSchemaEditor, "add_field", _add_field),
+        (DatabaseSchemaEditor, "alter_field", _alter_field),
+    ]
+    for owner, name, wrapper in wrappers:
+        setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
+
+
+def _insert(
+    compiler: Any, insert: Any, documents: list[dict[str, Any]], returning_fields: Any = None
+) -> Any:
+    __traceback_hide__ = True
+    fields: list[Any] = [each for each in compiler.query.fields if isinstance(each, EncryptedField)]
+    for field in fields:
+        for document in documents:
+            stored = literal_to_insert(field, document[field.column], compiler.connection)
+            document[field.column] = stored
+            if field.blind_index is not None:
+                is_token = stored is not None and crypto.is_well_formed(stored)
+                document[field.blind_index.column] = crypto.parse(stored).tag if is_token else None
+    ids = insert(compiler, documents, returning_fields)
+    if not (fields and returning_fields):
+        return ids
+    # The backend answers with ids, whatever was asked for. pymongo has put them into the documents too.
+    return [tuple(each.get(field.column) for field in returning_fields) for each in documents]
+
+
+def _update(compiler: Any, update: Any, criteria: Any, pipeline: list[Any]) -> Any:
+    __traceback_hide__ = True  # The criteria may hold a value that is not sealed yet.
+    indexes = [_index_of(field) for field, _model, _value in compiler.query.values]
+    stages = [_tagging(index, compiler.connection) for index in indexes if index is not None]
+    return update(compiler, criteria, [*pipeline, *stages])
+
+
+def _add_field(editor: Any, add_field: Any, model: Any, field: Any) -> None:
+    add_field(editor, model, field)
+    if isinstance(field, BlindIndexField):  # Values may have tags from an index that was removed.
+        _tag_all(editor, field)
+
+
+def _alter_field(
+    editor: Any, alter_field: Any, model: Any, old: Any, new: Any, *args: Any, **kwargs: Any
+) -> None:
+    alter_field(editor, model, old, new, *args, **kwargs)
+    if old.null and not new.null and (index := _index_of(new)):  # NULL became the default.
+        _tag_all(editor, index)
+
+
+def _index_of(field: Any) -> BlindIndexField | None:
+    return field.blind_index if isinstance(field, EncryptedField) else None
+
+
+def _tag_all(editor: Any, index: BlindIndexField) -> None:
+    collection = editor.get_collection(index.model._meta.db_table)
+    collection.update_many({}, [_tagging(index, editor.connection)])
+
+
+def _tagging(index: Any, connection: Any) -> dict[str, Any]:
+    """The stage of an update that computes what other databases generate the column by."""
+    query = Query(index.model, alias_cols=False)
+    tag = index.expression.resolve_expression(query, allow_joins=False)
+    compiler = query.get_compiler(connection=connection)
+    return {"$set": {index.column: tag.as_mql(compiler, connection, as_expr=True)}}

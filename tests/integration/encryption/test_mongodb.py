@@ -1,0 +1,104 @@
+"""What encrypted fields need on MongoDB alone. The other files here ask it what they ask every database."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.core.exceptions import FieldError
+from django.db import connection, migrations, models
+from django.db.migrations.state import ProjectState
+from django.db.models import Value
+from django.db.models.functions import Cast, Coalesce
+from django.test.utils import isolate_apps
+
+from django_outbox.encryption import BlindIndexField, EncryptedCharField, checks
+from tests.encryptionapp.models import Customer
+from tests.integration.encryption.conftest import stored
+
+pytestmark = [
+    pytest.mark.parametrize("database", ["mongodb"], indirect=True),
+    pytest.mark.usefixtures("database"),
+]
+
+
+def test_a_literal_in_an_expression_is_sealed_or_refused() -> None:
+    row = Customer.objects.create(tax_id=Value("no. 1"))
+    assert Customer.objects.get(tax_id="1").tax_id_index == row.tax_id_index
+    Customer.objects.update(tax_id=Cast(Value("no. 2"), models.TextField()))
+    assert Customer.objects.get(tax_id="2").tax_id == "no. 2"
+    assert "no. 2" not in (stored(row, "tax_id") or "")
+    with pytest.raises(FieldError, match="computes no Coalesce for a new row"):
+        Customer.objects.create(tax_id=Coalesce(Value(None), Value("no. 3")))
+
+
+@pytest.mark.parametrize("name", ["tax_id", "surname"])
+def test_a_look_up_reads_the_index_unique_or_not(name: str) -> None:
+    plan = Customer.objects.filter(**{name: "1"}).explain()
+    assert "IXSCAN" in plan
+    assert "COLLSCAN" not in plan
+
+
+def test_values_are_found_after_migrations_that_write_them_or_their_index() -> None:
+    state = ProjectState()
+
+    def migrate(*operations: Any) -> Any:
+        nonlocal state
+        migration = migrations.Migration("next", "shop")
+        migration.operations = list(operations)
+        with connection.schema_editor() as editor:
+            state = migration.apply(state, editor)
+        return state.apps.get_model("shop", "Card").objects
+
+    fields = [
+        ("id", models.IntegerField(primary_key=True)),
+        ("code", EncryptedCharField(max_length=9, null=True)),
+        ("index", BlindIndexField("code")),
+    ]
+    cards = migrate(migrations.CreateModel("Card", fields))
+    cards.create(id=1, code="one")
+    cards.create(id=2)
+    cards = migrate(
+        migrations.AlterField("card", "code", EncryptedCharField(max_length=9, default="two"))
+    )
+    assert cards.get(code="two").pk == 2
+    cards = migrate(
+        migrations.RemoveField("card", "index"),
+        migrations.AddField("card", "index", BlindIndexField("code", unique=True)),
+        migrations.RenameField("card", "index", "code_index"),
+        migrations.AddField("card", "pin", EncryptedCharField(max_length=9, default="a secret")),
+    )
+    assert cards.get(code="one").pin == "a secret"
+    assert "a secret" not in str([*connection.get_collection("shop_card").find()])
+
+
+def refusals() -> str:
+    return " ".join(f"{m.msg} {m.hint}" for m in checks.check_models() if m.id.endswith("E033"))
+
+
+def test_without_the_app_for_mongodb_encrypted_fields_are_refused(settings: Any) -> None:
+    assert not refusals()
+    settings.INSTALLED_APPS = [a for a in settings.INSTALLED_APPS if a != "django_outbox.mongodb"]
+    assert "Add 'django_outbox.mongodb'" in refusals()
+
+
+def test_only_text_is_sealed_in_its_place(rings: Any) -> None:
+    rings(ALLOW_PLAINTEXT=["encryptionapp.everything.email"])
+    assert not refusals()
+    rings(ALLOW_PLAINTEXT=["encryptionapp.everything.date"])
+    assert "Everything.date cannot be sealed in its place" in refusals()
+
+
+def test_an_encrypted_field_of_an_embedded_model_is_refused(monkeypatch: Any) -> None:
+    from django_mongodb_backend.models import EmbeddedModel
+
+    with isolate_apps("tests.encryptionapp") as apps:
+
+        class Address(EmbeddedModel):
+            street = EncryptedCharField(max_length=50)
+
+            class Meta:
+                app_label = "encryptionapp"
+
+        monkeypatch.setattr(checks, "apps", apps)
+        assert "inside of an embedded model" in refusals()
