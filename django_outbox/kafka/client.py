@@ -13,6 +13,7 @@ from uuid import UUID
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from django_outbox.kafka.options import KafkaOptions
+from django_outbox.kafka.publisher import HANDSHAKE_ADVICE
 from django_outbox.kafka.records import KafkaRecord
 
 logger = logging.getLogger("django_outbox.publishers.kafka")
@@ -32,11 +33,30 @@ class Sending:
     record: KafkaRecord = field(repr=False)
 
 
+class Handshakes:
+    """Hears why a client was not let in. Its calls only say that their time was up, or that nobody answered."""
+
+    def __init__(self) -> None:
+        self.failure = ""
+        """The name of the last error of TLS or SASL. Not its text, in which a broker may quote anything."""
+
+    def note(self, error: KafkaError) -> None:
+        """The client's ``error_cb``, called while it is polled."""
+        if error.name() in HANDSHAKE_ADVICE:
+            self.failure = error.name()
+
+    def cause_of(self, error: KafkaException, client: Any) -> str:
+        """The name of what made a call fail. Polls the client, which must have no record to lose."""
+        client.poll(0)
+        return self.failure or error_name(error)
+
+
 class Client:
     """One producer. Used by any number of threads at once; it sends in threads of its own."""
 
     def __init__(self, options: KafkaOptions) -> None:
         """Raises ``KafkaException`` where the client does not take its configuration."""
+        self.handshakes = Handshakes()
         self._producer = Producer(
             {**options.producer_config(), "error_cb": self._note_error}, logger=logger
         )
@@ -55,6 +75,8 @@ class Client:
             self._produce(sending, reports, deadline)
         while len(reports) < len(sendings) and time.monotonic() < deadline + _GRACE:
             self._producer.poll(_POLL)
+        if "" in reports.values():
+            self.handshakes.failure = ""
         return {each.message_id: reports.get(each.message_id, "_TIMED_OUT") for each in sendings}
 
     def probe(self, seconds: float) -> str:
@@ -62,7 +84,9 @@ class Client:
         try:
             self._producer.list_topics(timeout=seconds)
         except KafkaException as error:
-            return error_name(error)
+            return self.handshakes.cause_of(error, self._producer)
+        self._producer.poll(0)  # What failed until now is no cause of a later outage.
+        self.handshakes.failure = ""
         return "_FATAL" if self.is_broken else ""
 
     def was_down_since(self, began: float) -> bool:
@@ -101,6 +125,7 @@ class Client:
                 return
 
     def _note_error(self, error: KafkaError) -> None:
+        self.handshakes.note(error)
         if error.fatal():
             self.is_broken = True
         if error.name() == "_ALL_BROKERS_DOWN":
@@ -119,7 +144,7 @@ def config_problem(options: KafkaOptions) -> str | None:
     Connects to nothing.
     """
     try:
-        Producer({**options.producer_config(), "log_level": 0})
+        Producer({**options.producer_config(), "bootstrap.servers": "", "log_level": 0})
     except KafkaException as error:
         text = str(error)
         named = [name for name in options.config if str(name) in text]

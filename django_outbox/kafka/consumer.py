@@ -63,6 +63,7 @@ from django_outbox.kafka.options import KafkaOptions
 from django_outbox.kafka.publisher import (
     BROKER_DOWN,
     ENDS_PRODUCER,
+    HANDSHAKE_ADVICE,
     TOO_LARGE,
     UNROUTABLE,
     in_words,
@@ -234,7 +235,11 @@ class GroupReceiver(Receiver[Delivery]):
 
     def _find_topics(self) -> None:
         """Raise ``ImproperlyConfiguredOutbox`` where one does not exist, ``KafkaException`` in an outage."""
-        existing = self._client.list_topics(timeout=_ANSWER_TIMEOUT).topics
+        try:
+            existing = self._client.list_topics(timeout=_ANSWER_TIMEOUT).topics
+        except KafkaException:
+            self._client.poll(0)  # Only now it tells why. It has subscribed to nothing yet.
+            raise
         needed = (*self._queue.topics, self._queue.dead_letter_queue)
         missing = [name for name in needed if name not in existing]
         if missing and not self._has_received:
@@ -504,8 +509,10 @@ class GroupReceiver(Receiver[Delivery]):
         )
 
     def _note_error(self, error: KafkaError) -> None:
-        self._last_error = error.name()
-        if self._last_error in BROKER_DOWN and self._probe_at == inf:
+        # That all brokers are down follows from a handshake that failed, and says less.
+        if error.name() != "_ALL_BROKERS_DOWN" or self._last_error not in HANDSHAKE_ADVICE:
+            self._last_error = error.name()
+        if error.name() in BROKER_DOWN and self._probe_at == inf:
             self._probe_at = monotonic()
 
     # Errors, and outages.

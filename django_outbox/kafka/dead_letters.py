@@ -20,7 +20,7 @@ from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit, le
 from django_outbox.consumers.headers import ROUTING_KEY
 from django_outbox.consumers.queues import BrokerUnavailable
 from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.kafka.client import Client, Sending, error_name
+from django_outbox.kafka.client import Client, Handshakes, Sending
 from django_outbox.kafka.consumer import LEFT_AT, Delivery, Partition, copy_of
 from django_outbox.kafka.options import KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, UNROUTABLE, in_words
@@ -167,16 +167,18 @@ class KafkaDeadLetters:
         self, queue: str, timeout: float, visit: Visit | None = None
     ) -> Iterator[Consumer]:
         """A client that belongs to no group. An outage ends a visit early that has seen something."""
+        handshakes = Handshakes()
         config = {
             **self._options.consumer_config(queue, timeout),
             "enable.auto.commit": False,
             "enable.partition.eof": True,
+            "error_cb": handshakes.note,
         }
         client = Consumer(config)
         try:
             yield client
         except KafkaException as error:
-            reason = in_words(error_name(error))
+            reason = in_words(handshakes.cause_of(error, client))
             if visit is None or not visit.seen:
                 servers = " or ".join(self._options.servers)
                 raise BrokerUnavailable(f"Kafka at {servers}: {reason}.") from None

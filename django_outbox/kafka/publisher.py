@@ -67,6 +67,11 @@ BROKER_DOWN: Final = frozenset(
         "_UNSUPPORTED_FEATURE",
     }
 )
+#: A broker is there, and no connection came about: an outage that mostly a person has to end.
+HANDSHAKE_ADVICE: Final = {
+    "_AUTHENTICATION": " (the login was refused: see the sasl.* properties of CONFIG)",
+    "_SSL": " (TLS failed: see the certificates, and the ssl.* properties of CONFIG)",
+}
 #: Its time was up: the broker itself has to be asked whether it is there.
 TIMED_OUT: Final = frozenset(
     {"_MSG_TIMED_OUT", "_PURGE_INFLIGHT", "_PURGE_QUEUE", "_TIMED_OUT", "_TIMED_OUT_QUEUE"}
@@ -100,7 +105,7 @@ def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
 def in_words(error: str) -> str:
     """The error's name as people read it."""
     where = "client" if error.startswith("_") else "broker"
-    return f"the {where} says {error.removeprefix('_')}"
+    return f"the {where} says {error.removeprefix('_')}{HANDSHAKE_ADVICE.get(error, '')}"
 
 
 #: Seconds for the answer to a probe, at most.
@@ -228,6 +233,8 @@ class KafkaPublisher:
         )
         if client.is_broken or not ENDS_PRODUCER.isdisjoint(errors.values()):
             self._forget(client)
+        if is_down and (cause := client.handshakes.failure):
+            errors |= {sent: cause for sent, error in errors.items() if error in TIMED_OUT}
         return receipts + [
             receipt_of(message_id, error, is_down=is_down) for message_id, error in errors.items()
         ]

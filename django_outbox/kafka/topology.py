@@ -14,7 +14,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are ex
 )
 
 from django_outbox.consumers.queues import BrokerUnavailable, Finding, State
-from django_outbox.kafka.client import error_name
+from django_outbox.kafka.client import Handshakes, error_name
 from django_outbox.kafka.options import KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, in_words
 from django_outbox.kafka.queues import KafkaTopic
@@ -27,7 +27,8 @@ def declare(
     topics: Iterable[KafkaTopic], options: KafkaOptions, *, dry_run: bool = False
 ) -> Iterator[Finding[KafkaTopic]]:
     """Make what is missing, compare what exists, and yield what came of it. Raises ``BrokerUnavailable``."""
-    admin = AdminClient(options.admin_config())
+    handshakes = Handshakes()
+    admin = AdminClient(options.admin_config() | {"error_cb": handshakes.note})
     try:
         existing = {
             name: len(found.partitions)
@@ -45,7 +46,8 @@ def declare(
                 yield Finding(topic, State.REFUSED if refusal else State.CREATED, refusal)
     except KafkaException as error:
         servers = " or ".join(options.servers)
-        raise BrokerUnavailable(f"Kafka at {servers}: {in_words(error_name(error))}.") from None
+        reason = in_words(handshakes.cause_of(error, admin))
+        raise BrokerUnavailable(f"Kafka at {servers}: {reason}.") from None
 
 
 def _difference(admin: AdminClient, topic: KafkaTopic, partitions: int) -> str:

@@ -20,17 +20,22 @@ from django_outbox.kafka.options import read_options
 from django_outbox.kafka.queues import topics_of
 from django_outbox.kafka.records import to_kafka
 from django_outbox.messages import Message as Event
+from tests.support.kafka_gate import Gate
 from tests.support.ports import free_port
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE
 
 
 class KafkaBroker:
-    """One broker process, in memory, behind a proxy that all its clients go through."""
+    """One broker process, in memory, behind a proxy that all its clients go through.
 
-    def __init__(self, log: Path) -> None:
+    With a ``gate`` they go through that too, and need ``config``.
+    """
+
+    def __init__(self, log: Path, gate: Gate | None = None) -> None:
         port = free_port()
-        self.proxy = TcpProxy("127.0.0.1", port)
+        self.config = gate.config if gate else {}
+        self.proxy = TcpProxy("127.0.0.1", gate.open_to(port) if gate else port)
         self.address = f"127.0.0.1:{self.proxy.port}"
         urls = ["--listener-url", f"tcp://127.0.0.1:{port}"]
         urls += ["--advertised-listener-url", f"tcp://{self.address}"]
@@ -40,7 +45,9 @@ class KafkaBroker:
                 stdout=file,
                 stderr=subprocess.STDOUT,
             )
-        AdminClient({"bootstrap.servers": self.address}).list_topics(timeout=PATIENCE)
+        AdminClient({"bootstrap.servers": self.address, **self.config}).list_topics(
+            timeout=PATIENCE
+        )
 
     def stop(self) -> None:
         self._process.kill()
@@ -56,13 +63,13 @@ class KafkaBroker:
     def make_topic(
         self, name: str, partitions: int = 1, config: dict[str, str] | None = None
     ) -> None:
-        admin = AdminClient({"bootstrap.servers": self.address})
+        admin = AdminClient({"bootstrap.servers": self.address, **self.config})
         topic = NewTopic(name, partitions, 1, config=config or {})
         for made in admin.create_topics([topic]).values():
             made.result(PATIENCE)
 
     def partitions(self, topic: str) -> list[int]:
-        admin = AdminClient({"bootstrap.servers": self.address})
+        admin = AdminClient({"bootstrap.servers": self.address, **self.config})
         return list(admin.list_topics(topic, timeout=PATIENCE).topics[topic].partitions)
 
     def records(self, topic: str, count: int) -> list[Message]:
