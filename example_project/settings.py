@@ -1,7 +1,7 @@
 """Settings of the example: everything that differs between machines comes from the environment.
 
 With nothing set it runs on SQLite, and the relay hands events to the consumers of its own process.
-Two variables make a service of it: ``DATABASE_URL`` (PostgreSQL, MySQL or MariaDB) and
+Two variables make a service of it: ``DATABASE_URL`` (PostgreSQL, MySQL, MariaDB or MongoDB) and
 ``OUTBOX_BROKER_URL`` (RabbitMQ) or ``OUTBOX_KAFKA_SERVERS`` (Kafka). With both,
 ``OUTBOX_PUBLISHED_BY=debezium`` does without a relay.
 """
@@ -13,8 +13,8 @@ from typing import Any
 
 import django
 import environ
-from django.core.exceptions import ImproperlyConfigured
 
+from example_project import mongodb
 from example_project.keys import keep_development_keys
 
 BASE_DIR = Path(__file__).resolve().parent.parent
@@ -72,14 +72,17 @@ TEMPLATES = [
     }
 ]
 
-DATABASES: dict[str, dict[str, Any]] = {
-    "default": env.db_url("DATABASE_URL", default=f"sqlite:///{BASE_DIR / 'db.sqlite3'}")
-}
-if DATABASES["default"]["ENGINE"] == "mongodb":
-    raise ImproperlyConfigured(
-        "The example's customers have encrypted fields, which MongoDB cannot search. Set DATABASE_URL to PostgreSQL,"
-        " MySQL, MariaDB or SQLite; docs/howto/mongodb.md says how a project of your own stands in MongoDB."
-    )
+database_url = env.str("DATABASE_URL", default=f"sqlite:///{BASE_DIR / 'db.sqlite3'}")
+DATABASES: dict[str, dict[str, Any]]
+if database_url.startswith("mongodb"):
+    DATABASES = {"default": mongodb.database(database_url)}
+    DEFAULT_AUTO_FIELD = mongodb.AUTO_FIELD
+    INSTALLED_APPS = mongodb.installed_apps(INSTALLED_APPS)
+    MIGRATION_MODULES = mongodb.MIGRATION_MODULES
+    SILENCED_SYSTEM_CHECKS = ["models.W027"]  # It has no check constraints.
+else:
+    DATABASES = {"default": env.db_url_config(database_url)}
+    DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 if DATABASES["default"]["ENGINE"] == "django.db.backends.sqlite3":
     # A transaction that reads first and writes later fails at once when another one wrote in
     # between; IMMEDIATE ones wait for each other, and WAL lets readers go on meanwhile.
@@ -103,7 +106,6 @@ LANGUAGE_CODE = "en-us"
 TIME_ZONE = "UTC"
 USE_TZ = True
 STATIC_URL = "static/"
-DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 EXCHANGE = env.str("OUTBOX_EXCHANGE", default="domain.events")
 #: What is read by whom: the ledger's consumers have a queue of their own.

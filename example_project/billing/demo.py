@@ -13,9 +13,9 @@ from typing import Any
 
 from django.conf import settings
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.models import Model
+from django.db.models import ExpressionWrapper, F, Model, TextField
 
 from django_outbox import Message
 from django_outbox.consumers import Processed, process_once
@@ -26,6 +26,7 @@ from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
 from example_project.billing.models import Customer, Invoice
 from example_project.billing.services import draw_up_invoice, issue_invoice
+from example_project.database import transaction
 from example_project.ledger.models import Entry
 
 Say = Callable[[str, str], object]
@@ -132,10 +133,8 @@ def sealed(say: Say, message: OutboxMessage) -> None:
 
 
 def _raw(column: str, model: type[Model], pk: int) -> str:
-    with connection.cursor() as cursor:
-        table = connection.ops.quote_name(model._meta.db_table)
-        cursor.execute(f"SELECT {column} FROM {table} WHERE id = %s", [pk])
-        return str(cursor.fetchone()[0])
+    unopened = ExpressionWrapper(F(column), output_field=TextField())
+    return str(model._default_manager.values_list(unopened, flat=True).get(pk=pk))
 
 
 def _shortened(text: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_outbox.event_types import event_type
+from example_project.database import ID
 
 MONEY: dict[str, Any] = {"type": "string", "pattern": r"^-?[0-9]+\.[0-9]{2}$"}
 CURRENCY: dict[str, Any] = {"type": "string", "pattern": "^[A-Z]{3}$"}
@@ -22,7 +23,7 @@ class InvoiceIssued:
     schema = {
         "type": "object",
         "properties": {
-            "invoice_id": {"type": "integer"},
+            "invoice_id": ID,
             "number": {"type": "string"},
             "issued_on": {"type": "string", "format": "date"},
             "total": MONEY,
@@ -30,7 +31,7 @@ class InvoiceIssued:
             "customer": {
                 "type": "object",
                 "properties": {
-                    "id": {"type": "integer"},
+                    "id": ID,
                     "name": {"type": "string", "x-gdpr-sensitive": True},
                     "tax_id": {"type": ["string", "null"], "x-gdpr-sensitive": True},
                 },
@@ -50,7 +51,7 @@ class InvoicePaid:
     schema = {
         "type": "object",
         "properties": {
-            "invoice_id": {"type": "integer"},
+            "invoice_id": ID,
             "number": {"type": "string"},
             "total": MONEY,
             "currency": CURRENCY,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from decimal import Decimal
 
-from django.db import transaction
 from django.utils import timezone
 
 from django_outbox import enqueue
 from example_project.billing.models import Customer, Invoice, InvoiceLine
+from example_project.database import transaction
 
 
 class WrongState(Exception):
@@ -35,7 +35,7 @@ def issue_invoice(invoice_id: int) -> Invoice:
     invoice = _locked(invoice_id, Invoice.State.DRAFT)
     invoice.state = Invoice.State.ISSUED
     invoice.issued_on = timezone.localdate()
-    invoice.number = f"{invoice.issued_on.year}-{invoice.pk:06d}"
+    invoice.number = f"{invoice.issued_on.year}-{str(invoice.pk)[-15:]:0>6}"  # 2026-000017
     invoice.total = invoice.sum_of_lines()
     _save(invoice)
     enqueue(
@@ -80,6 +80,7 @@ def record_payment(invoice_id: int) -> Invoice:
 
 def _locked(invoice_id: int, state: str) -> Invoice:
     # The lock keeps two people from issuing one draft twice; without it `version` could repeat.
+    # MongoDB has no such lock: there the second of them fails when it saves.
     invoice = Invoice.objects.select_for_update().get(pk=invoice_id)
     if invoice.state != state:
         raise WrongState(invoice, state)

@@ -9,7 +9,7 @@ from example_project.billing.models import Invoice
 
 
 @task
-def sum_up(customer_id: int) -> str:
+def sum_up(customer_id: int | str) -> str:
     """What a customer owes: nobody waits for it at a page, who asks for the result has it."""
-    issued = Invoice.objects.filter(customer=customer_id, state=Invoice.State.ISSUED)
+    issued = Invoice.objects.filter(customer__pk=customer_id, state=Invoice.State.ISSUED)
     return str(issued.aggregate(total=Sum("total", default=0))["total"])

@@ -8,7 +8,6 @@ from unittest import skipIf
 
 import django
 from django.contrib.auth.models import User
-from django.db import transaction
 from django.test import TestCase
 from django.urls import reverse
 
@@ -20,6 +19,7 @@ from example_project.billing.services import (
     issue_invoice,
     record_payment,
 )
+from example_project.database import transaction
 
 
 class InvoiceTests(OutboxTestMixin, TestCase):
@@ -66,7 +66,7 @@ class InvoiceTests(OutboxTestMixin, TestCase):
         from example_project.billing.tasks import sum_up
 
         issue_invoice(self.draft.pk)
-        result = sum_up.enqueue(self.draft.customer_id)
+        result = sum_up.enqueue(str(self.draft.customer_id))
         self.outbox.drain()
         result.refresh()
         self.assertEqual(Decimal(result.return_value), 120)

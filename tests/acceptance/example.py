@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -40,3 +43,16 @@ def manage_well(*arguments: str, **variables: str) -> str:
     ran = manage(*arguments, **variables)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     return ran.stdout + ran.stderr
+
+
+@contextmanager
+def consuming(**variables: str) -> Iterator[None]:
+    """Run the ledger's consumers until the block ends."""
+    process = subprocess.Popen(
+        command("outbox_consume", "--queue", "ledger"), env=environment(**variables)
+    )
+    try:
+        yield
+    finally:
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(PATIENCE) == 0

@@ -23,6 +23,8 @@ from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.changes import replay
 from django_outbox.relay.loop import Relay
+from tests.acceptance.example import consuming, manage, manage_well
+from tests.acceptance.test_example_project import ISSUE
 from tests.support.kafka import KafkaBroker, kafka
 from tests.support.partitioned import migrate
 from tests.support.postgresql_server import logical_database, postgresql_port
@@ -81,11 +83,16 @@ def prepared(logical_database: object) -> Iterator[None]:
 
 
 @contextmanager
-def connector(folder: Path, *how: str) -> Iterator[None]:
-    """Run what the command prints, until the block ends."""
+def connector(folder: Path, *how: str, printed: str = "") -> Iterator[None]:
+    """Run what the command prints, or has ``printed`` elsewhere, until the block ends."""
     file = folder / "configuration"
     with file.open("w") as out:
-        call_command("outbox_debezium", *(["--server"] if how[0] == "server" else []), stdout=out)
+        if printed:
+            out.write(printed)
+        else:
+            call_command(
+                "outbox_debezium", *(["--server"] if how[0] == "server" else []), stdout=out
+            )
     command = [sys.executable, "-m", "tests.support.debezium", how[0], str(file), *how[1:]]
     secrets = {"DATABASE_PASSWORD": "", "BROKER_PASSWORD": "guest"}
     with (folder / "log").open("ab") as log:
@@ -156,6 +163,28 @@ def test_rabbitmq_gets_the_same_messages_whoever_publishes_them(
     replay(OutboxMessage.objects.all())
     assert Relay(logical_database).drain().published == 2
     assert received(2) == by_debezium
+
+
+def test_the_example_books_its_invoices_without_a_relay(
+    postgresql_port, kafka: KafkaBroker, tmp_path
+):
+    variables = {
+        "DATABASE_URL": f"postgres://postgres@127.0.0.1:{postgresql_port}/postgres",
+        "OUTBOX_KAFKA_SERVERS": kafka.address,
+        "OUTBOX_PUBLISHED_BY": "debezium",
+    }
+    manage_well("migrate", "-v0", **variables)
+    manage_well("outbox_topology", **variables)
+    manage_well("shell", "-v0", "-c", ISSUE, **variables)
+    printed = manage("outbox_debezium", **variables).stdout
+
+    def is_booked() -> bool:
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM ledger_entry")
+            return cursor.fetchone() == (4,)
+
+    with connector(tmp_path, "connect", kafka.address, printed=printed), consuming(**variables):
+        wait_until(is_booked, "two bookings of two entries", every=0.2)
 
 
 @pytest.fixture

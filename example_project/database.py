@@ -1,0 +1,22 @@
+"""The two things that the example's code does otherwise on MongoDB: transactions and ids.
+
+A project on SQL writes ``from django.db import transaction``, and its ids are integers.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django.db import connection
+
+__all__ = ["ID", "transaction"]
+
+if TYPE_CHECKING or connection.vendor != "mongodb":
+    from django.db import transaction
+
+    #: The schema of an id in an event.
+    ID = {"type": "integer"}
+else:
+    from django_mongodb_backend import transaction  # Django's own rolls nothing back there.
+
+    ID = {"type": "string"}
