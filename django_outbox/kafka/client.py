@@ -12,8 +12,7 @@ from uuid import UUID
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
-from django_outbox.kafka.options import KafkaOptions
-from django_outbox.kafka.publisher import HANDSHAKE_ADVICE
+from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions
 from django_outbox.kafka.records import KafkaRecord
 
 logger = logging.getLogger("django_outbox.publishers.kafka")

@@ -59,11 +59,10 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.client import Client, Sending, error_name
-from django_outbox.kafka.options import KafkaOptions
+from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions
 from django_outbox.kafka.publisher import (
     BROKER_DOWN,
     ENDS_PRODUCER,
-    HANDSHAKE_ADVICE,
     TOO_LARGE,
     UNROUTABLE,
     in_words,

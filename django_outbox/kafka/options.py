@@ -40,6 +40,11 @@ _LONGEST_SUFFIX: Final = len(".retry.86400s")
 _SESSION_MS: Final = 45_000
 #: The longest time that it takes for a call.
 _DAY_MS: Final = 86_400_000
+#: A broker is there, and no connection came about: an outage that mostly a person has to end.
+HANDSHAKE_ADVICE: Final = {
+    "_AUTHENTICATION": " (the login was refused: see the sasl.* properties of CONFIG)",
+    "_SSL": " (TLS failed: see the certificates, and the ssl.* properties of CONFIG)",
+}
 
 
 @dataclass(frozen=True, slots=True)

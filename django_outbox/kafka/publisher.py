@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.kafka.options import KafkaOptions, read_options
+from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions, read_options
 from django_outbox.kafka.records import to_kafka
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt
@@ -67,11 +67,6 @@ BROKER_DOWN: Final = frozenset(
         "_UNSUPPORTED_FEATURE",
     }
 )
-#: A broker is there, and no connection came about: an outage that mostly a person has to end.
-HANDSHAKE_ADVICE: Final = {
-    "_AUTHENTICATION": " (the login was refused: see the sasl.* properties of CONFIG)",
-    "_SSL": " (TLS failed: see the certificates, and the ssl.* properties of CONFIG)",
-}
 #: Its time was up: the broker itself has to be asked whether it is there.
 TIMED_OUT: Final = frozenset(
     {"_MSG_TIMED_OUT", "_PURGE_INFLIGHT", "_PURGE_QUEUE", "_TIMED_OUT", "_TIMED_OUT_QUEUE"}
