@@ -1,7 +1,7 @@
-"""What consumers handle a second: outbox_consume against a Celery worker, batches against one by one.
+"""What consumers handle a second: outbox_consume against pika by hand and against a Celery worker.
 
     python -m tests.benchmarks.bench_consume [--messages 3000] [--runs 5] [--batched 30000]
-        [--processes 2] [--only celery batches]
+        [--processes 2] [--only hand celery batches] [--against CHECKOUT]
 
 The work is the inbox row and one UPDATE, a transaction a message. The queue is filled before the
 process starts; the rate is that of the inbox rows, from the first to the last, by the database's clock,
@@ -9,9 +9,12 @@ so neither the start nor the stop of a process counts. Connections to the databa
 unless told so by CELERY_DB_REUSE_MAX, Celery makes a new one for every task. Prints medians of the rates,
 and the median of the ratios of neighbouring runs with their spread:
 
+- ``hand``: outbox_consume, one by one and in batches, over pika with an inbox by hand (consuming.py), which
+  is written in three ways: ``get_or_create``, ``create`` that may fail, raw SQL
 - ``celery``: outbox_consume over a Celery worker with the mixin, each with one process that handles, and
   again with ``--processes`` of each (two outbox_consume over a worker with a pool of two)
 - ``batches``: batches of 100 with an effect in one statement over one by one, both by outbox_consume
+- ``--against``: outbox_consume over that of another checkout; with an empty ``--only``, nothing else
 """
 
 from __future__ import annotations
@@ -20,11 +23,12 @@ import argparse
 import logging
 import os
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from itertools import product
 from pathlib import Path
 from uuid import uuid4
 
@@ -42,7 +46,9 @@ from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq.publisher import RabbitMQPublisher
+from tests.benchmarks.consuming import INBOXES, consume
 from tests.support import services
+from tests.support.children import Child
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker
 from tests.support.workers import Workers
@@ -50,44 +56,52 @@ from tests.testapp.models import Balance
 from tests.transports.consumers import ACCOUNTS
 
 ROUND = 500
-COMPARISONS = ("celery", "batches")
+COMPARISONS = ("hand", "celery", "batches")
 #: The broker hands over as many in advance to either of them.
 PREFETCH = 100
-Start = Callable[[Workers, Plant], None]
+#: Has processes consume from the plant's queue while the block lasts.
+Start = Callable[[Plant], AbstractContextManager[object]]
+#: What is measured, by name: each returns messages a second.
+Ways = dict[str, Callable[[], float]]
 
 
-def outbox_consume(processes: int) -> Start:
-    def start(workers: Workers, plant: Plant) -> None:
-        for _ in range(processes):
+@contextmanager
+def outbox_consume(
+    plant: Plant, consumer: str, processes: int, checkout: Path | None
+) -> Iterator[None]:
+    elsewhere = {"PYTHONPATH": str(checkout.resolve()), "PYTHONSAFEPATH": "1"} if checkout else {}
+    with tempfile.TemporaryDirectory() as folder, Workers(Path(folder)) as workers:
+        started = [
             workers.outbox_consume(
                 plant.outbox,
-                *("--queue", plant.queue, "--prefetch", str(PREFETCH)),
+                *("--queue", plant.queue, "--consumers", consumer, "--prefetch", str(PREFETCH)),
                 CHILD_LOG="ERROR",
+                **elsewhere,
             )
+            for _ in range(processes)
+        ]
+        started[0].wait_for_line("Receiving from")
+        yield
 
-    return start
 
-
-def celery(processes: int) -> Start:
-    def start(workers: Workers, plant: Plant) -> None:
-        options = {
-            "--concurrency": processes,
-            "--prefetch-multiplier": PREFETCH,
-            "--loglevel": "WARNING",
-        }
-        arguments = [str(each) for option in options.items() for each in option]
+@contextmanager
+def celery(plant: Plant, processes: int) -> Iterator[None]:
+    with tempfile.TemporaryDirectory() as folder, Workers(Path(folder)) as workers:
         workers.celery(
             plant.outbox,
             plant.broker.url,
             plant.queue,
-            "--without-heartbeat",
-            *arguments,
+            *("--concurrency", str(processes), "--prefetch-multiplier", str(PREFETCH)),
+            *("--loglevel", "WARNING", "--without-heartbeat"),
             ready="",
             CHILD_LOG="ERROR",
             CHILD_DB_REUSE_MAX="1000000",
         )
+        yield
 
-    return start
+
+def by_hand(plant: Plant, inbox: str) -> Child:
+    return Child(consume, plant.broker.url, plant.queue, str(PREFETCH), inbox)
 
 
 def messages(count: int, topic: str) -> Iterator[list[Message]]:
@@ -131,26 +145,27 @@ def rate(broker: Broker, count: int, topic: str, start: Start, *, as_tasks: bool
     """Messages a second, from the first inbox row to the last."""
     with connection.cursor() as cursor:
         cursor.execute("TRUNCATE django_outbox_processedmessage")
-    with a_plant(broker) as plant, tempfile.TemporaryDirectory() as folder:
+    with a_plant(broker) as plant:
         fill(plant, count, topic, as_tasks=as_tasks)
-        with Workers(Path(folder)) as workers:
-            start(workers, plant)
+        with start(plant):
             while ProcessedMessage.objects.count() < count:
                 time.sleep(0.2)
     span = ProcessedMessage.objects.aggregate(first=Min("processed_at"), last=Max("processed_at"))
     return (count - 1) / (span["last"] - span["first"]).total_seconds()
 
 
-def compare(name: str, runs: int, ours: Callable[[], float], other: Callable[[], float]) -> None:
-    """Alternate the two; print the medians and the ratios of neighbours."""
-    pairs = [(ours(), other()) for _ in range(runs)]
-    ratios = [a / b for a, b in pairs]
-    first, second = (statistics.median(side) for side in zip(*pairs, strict=True))
-    sys.stdout.write(
-        f"{name:34} {first:8,.0f}/s over {second:8,.0f}/s:"
-        f" ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})\n"
-    )
-    sys.stdout.flush()
+def compare(runs: int, ours: Ways, others: Ways) -> None:
+    """Have all take turns; print the medians, and the ratios within a run of each of ours to each other."""
+    ways = list((ours | others).items())
+    rates = [{name: way() for name, way in ways[:: -1 if run % 2 else 1]} for run in range(runs)]
+    for pair in product(ours, others):
+        ratios = [each[pair[0]] / each[pair[1]] for each in rates]
+        first, second = (statistics.median(each[name] for each in rates) for name in pair)
+        print(
+            f"{' over '.join(pair):48} {first:7,.0f}/s over {second:7,.0f}/s:"
+            f" ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
+            flush=True,
+        )
 
 
 def main() -> None:
@@ -160,37 +175,38 @@ def main() -> None:
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--only", nargs="*", default=COMPARISONS, choices=COMPARISONS)
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT")
     options = parser.parse_args()
     logging.getLogger("pika").setLevel(logging.CRITICAL)
     broker = Broker(services.AMQP_URL)
 
-    def consumed(
-        processes: int = 1, count: int = options.messages, topic: str = "bench.one"
-    ) -> float:
-        return rate(broker, count, topic, outbox_consume(processes))
+    def consumed(topic: str, count: int, processes: int = 1, checkout: Path | None = None) -> float:
+        start = partial(outbox_consume, consumer=topic, processes=processes, checkout=checkout)
+        return rate(broker, count, topic, start)
 
-    def tasks(processes: int) -> float:
-        return rate(broker, options.messages, "bench.one", celery(processes), as_tasks=True)
+    def other(start: Start, *, as_tasks: bool = False) -> Callable[[], float]:
+        return partial(rate, broker, options.messages, "bench.one", start, as_tasks=as_tasks)
+
+    singly = partial(consumed, "bench.one", options.messages)
+    batched = partial(consumed, "bench.many", options.batched)
+    ours = {"one by one": singly, "batches of 100": batched}
 
     databases = setup_databases(verbosity=0, interactive=False, aliases={"default", "postgresql"})
     try:
         Balance.objects.bulk_create(Balance(account=f"account {n}") for n in range(ACCOUNTS))
+        if "hand" in options.only:
+            pikas = {f"pika with {each}": other(partial(by_hand, inbox=each)) for each in INBOXES}
+            compare(options.runs, ours, pikas)
         if "celery" in options.only:
-            for processes in sorted({1, options.processes}):
-                name = f"celery, processes: {processes}"
-                compare(
-                    name,
-                    options.runs,
-                    lambda n=processes: consumed(n),
-                    lambda n=processes: tasks(n),
-                )
+            for n in sorted({1, options.processes}):
+                worker = other(partial(celery, processes=n), as_tasks=True)
+                compare(options.runs, {f"processes: {n}": partial(singly, n)}, {"Celery": worker})
         if "batches" in options.only:
-            compare(
-                "batches of 100 over one by one",
-                options.runs,
-                lambda: consumed(count=options.batched, topic="bench.many"),
-                consumed,
-            )
+            compare(options.runs, {"batches of 100": batched}, {"one by one": singly})
+        if options.against:
+            for name, way in ours.items():
+                theirs = partial(way, checkout=options.against)
+                compare(options.runs, {name: way}, {options.against.name: theirs})
     finally:
         broker.disconnect()
         connection.close()

@@ -3,7 +3,8 @@
     python -m tests.benchmarks.bench_enqueue [--transactions 100] [--rounds 40] [--many 10000]
                                              [--seconds 5] [--writers 16] [--no-sync]
 
-- *enqueue* over *by hand*: the time that each adds to a transaction that saves an invoice. By hand is
+- *with an event* over *without*: the time of a transaction that saves an invoice.
+- *enqueue* over *by hand*: the time that each adds to that transaction. By hand is
   what enqueue is for, without its checks: a UUID, ``json.dumps``, and the same row by one INSERT.
 - *enqueue_many* over *unnest*: rows a second, against one INSERT of prepared arrays.
 - *notify* over *poll*: transactions a second of 16 writers, each a process, beside one relay process.
@@ -104,6 +105,8 @@ def compare_one(transactions: int, rounds: int) -> None:
     print(
         f"a transaction: {alone:,.0f} µs; by hand {hand:,.0f} µs more, enqueue {ours:,.0f} µs more"
     )
+    for name, way in (("an event", by_enqueue), ("an INSERT by hand", by_hand)):
+        report(f"with {name} / without, time", [each[way] / each[nothing] for each in times])
     report(
         "enqueue / by hand, added time",
         [(each[by_enqueue] - each[nothing]) / (each[by_hand] - each[nothing]) for each in times],
@@ -156,7 +159,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--transactions", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=40)
-    parser.add_argument("--many", type=int, default=10_000)
+    parser.add_argument("--many", type=int, default=10_000, help="0: leave this part out")
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--writers", type=int, default=16, help="0: leave this part out")
     parser.add_argument("--no-sync", action="store_true")
@@ -167,7 +170,8 @@ def main() -> None:
             if options.no_sync:
                 cursor.execute("SET synchronous_commit = off")
         compare_one(options.transactions, options.rounds)
-        compare_many(options.many, max(5, options.rounds // 4))
+        if options.many:
+            compare_many(options.many, max(5, options.rounds // 4))
         if options.writers:
             compare_writers(options.writers, options.seconds, max(4, options.rounds // 8))
     finally:

@@ -39,11 +39,15 @@ _ADD_ALL = (
 )
 
 
-@consumer("bench.one", name="bench.one")
-def update_one(message: Message) -> None:
+def add_one(account: str) -> None:
     """What tests/benchmarks/bench_consume.py counts: one UPDATE as raw SQL."""
     with connection.cursor() as cursor:
-        cursor.execute(_ADD, [message.aggregate_id])
+        cursor.execute(_ADD, [account])
+
+
+@consumer("bench.one", name="bench.one")
+def update_one(message: Message) -> None:
+    add_one(message.aggregate_id)
 
 
 @consumer("bench.many", name="bench.many", batch=100)
