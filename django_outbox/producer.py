@@ -182,23 +182,47 @@ def enqueue(
     return written[0] if written else None
 
 
+@overload
 def enqueue_many(
-    events: Iterable[Event], *, on_conflict: OnConflict = "raise"
-) -> list[OutboxMessage]:
+    events: Iterable[Event],
+    *,
+    on_conflict: OnConflict = "raise",
+    returning: Literal["rows"] = "rows",
+) -> list[OutboxMessage]: ...
+
+
+@overload
+def enqueue_many(
+    events: Iterable[Event], *, on_conflict: OnConflict = "raise", returning: Literal["count"]
+) -> int: ...
+
+
+def enqueue_many(
+    events: Iterable[Event],
+    *,
+    on_conflict: OnConflict = "raise",
+    returning: Literal["rows", "count"] = "rows",
+) -> list[OutboxMessage] | int:
     """Write any number of events in the current transaction: one statement per thousand, or per 4 MiB.
 
     Returns their rows in the order given, which is also the order of their ids. With
     ``on_conflict="ignore"`` events whose message id is already in the outbox are left out of it.
     Raises what ``enqueue`` raises; then none of the events is written.
 
-    Events are taken from a generator while others are being written, so that not all are in memory at
-    once. Let an error end the transaction then: what the generator itself wrote may be undone as well.
+    ``returning="count"``: returns how many were written and keeps no rows, so that memory does not grow
+    with the number of a generator's events. ``message_enqueued`` is then sent after each statement.
+
+    Events are taken from a generator while others are being written. Let an error end the transaction
+    then: what the generator itself wrote may be undone as well.
     """
     __traceback_hide__ = True
+    if returning not in ("rows", "count"):
+        raise ValueError(f"returning must be 'rows' or 'count', not {returning!r}.")
+    keeps_rows = returning == "rows"
     events = iter(events)
     first = next(events, None)
     if first is None:
-        return []
+        return [] if keeps_rows else 0
     _check_on_conflict(on_conflict)
     database = open_transaction(first.topic)
     batches = _batches(chain([first], events), database.alias)
@@ -207,12 +231,18 @@ def enqueue_many(
     # was brought along is known, the savepoint takes back what was written before.
     brings_ids = any(not row.is_fresh for row, _ in begun[0])
     needs_savepoint = len(begun) > 1 or (brings_ids and on_conflict == "raise")
-    written: list[OutboxMessage] = []
+    kept: list[OutboxMessage] = []
+    count = 0
     with database.savepoint() if needs_savepoint else nullcontext():
         for batch in chain(begun, batches):
-            written += _insert(database, batch, on_conflict)
-    _announce(database, written)
-    return written
+            written = _insert(database, batch, on_conflict)
+            count += len(written)
+            if keeps_rows:
+                kept += written
+            else:
+                _announce(database, written)
+    _announce(database, kept)
+    return kept if keeps_rows else count
 
 
 def _check_on_conflict(on_conflict: OnConflict) -> None:

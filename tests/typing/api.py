@@ -31,6 +31,7 @@ def the_producer(invoice: Invoice) -> None:
     ignored = enqueue("invoice.issued", {}, message_id=UUID(int=1), on_conflict="ignore")
     assert_type(ignored, OutboxMessage | None)
     assert_type(enqueue_many([Event("invoice.issued", {})]), list[OutboxMessage])
+    assert_type(enqueue_many([Event("invoice.issued", {})], returning="count"), int)
     enqueue("invoice.issued")  # type: ignore[call-overload]
     enqueue("invoice.issued", {}, headers={"a": b"bytes"})  # type: ignore[dict-item]
     enqueue("invoice.issued", {}, on_conflict="overwrite")  # type: ignore[call-overload]

@@ -60,6 +60,7 @@ def test_the_order_of_the_events_is_the_order_of_their_ids(database):
 def test_no_events_are_no_statement(database, django_assert_num_queries):
     with django_assert_num_queries(0):
         assert enqueue_many([]) == []
+        assert enqueue_many([], returning="count") == 0
 
 
 @everywhere
@@ -107,14 +108,15 @@ def test_a_message_id_that_stands_twice_refuses_all(database, between):
 
 
 @everywhere
-def test_one_that_is_refused_after_others_were_written_refuses_all(database):
+@pytest.mark.parametrize("returning", ["rows", "count"])
+def test_one_that_is_refused_after_others_were_written_refuses_all(database, returning):
     def events():
         yield from (Event("a.b", {"n": n}) for n in range(3_500))
         yield Event("a.b", {"n": object()})
 
     with transaction.atomic():
         with pytest.raises(InvalidPayload):
-            enqueue_many(events())
+            enqueue_many(events(), returning=returning)
         Invoice.objects.create(number="the transaction goes on")
     assert numbers() == []
     assert Invoice.objects.count() == 1
@@ -136,6 +138,44 @@ def test_the_events_of_a_generator_are_not_all_in_memory_at_once(database):
 
     with transaction.atomic():
         assert beyond_the_result(20_000) < 1.5 * beyond_the_result(5_000)
+
+
+def test_memory_does_not_grow_with_events_that_are_only_counted(database):
+    def peak(count):
+        events = (Event("a.b", {"n": n, "text": f"{n:0100}"}) for n in range(count))
+        tracemalloc.start()
+        try:
+            assert enqueue_many(events, returning="count") == count
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    with transaction.atomic():
+        few = peak(5_000)
+        assert peak(15_000) < 1.3 * few
+
+
+@everywhere
+def test_what_is_counted_is_what_was_written_and_what_listeners_hear_of(database):
+    heard = []
+
+    def listen(messages, **kwargs):
+        heard.extend(message.payload["n"] for message in messages)
+
+    ids = [uuid.uuid4() for _ in range(1_200)]
+    events = (Event("a.b", {"n": n}, message_id=own) for n, own in enumerate(ids + ids[:5]))
+    message_enqueued.connect(listen)
+    try:
+        with transaction.atomic():
+            assert enqueue_many(events, on_conflict="ignore", returning="count") == 1_200
+    finally:
+        message_enqueued.disconnect(listen)
+    assert heard == numbers() == list(range(1_200))
+
+
+def test_nothing_but_rows_or_their_count_can_be_asked_for():
+    with pytest.raises(ValueError, match="returning must be 'rows' or 'count'"):
+        enqueue_many([Event("a.b", {})], returning="ids")
 
 
 @everywhere
