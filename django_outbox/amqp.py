@@ -152,22 +152,21 @@ def from_amqp(
     attributes, others = split_headers(received)
     own = received_headers(others)
     text = _body_text(properties, body)
-    content_type = media_type(str(properties.content_type or ""))
-    if content_type.startswith(BATCH_CONTENT_TYPE):
-        raise MalformedMessage("content_type", "is a batch of CloudEvents; send each by itself")
-    if content_type in STRUCTURED_CONTENT_TYPES:
-        return parse_structured(text, own, attempt=attempt)
-    if text and not is_json(properties.content_type):
-        raise MalformedMessage("content_type", "is not JSON")
-    stand_ins = {
-        "id": properties.message_id,
-        "type": properties.type or routing_key,
-        "correlationid": properties.correlation_id,
-        "source": properties.app_id,
-        "time": None if "time" in attributes else _timestamp(properties.timestamp),
-    }
-    present = {name: value for name, value in stand_ins.items() if value not in (None, "")}
-    return message_from({**present, **attributes}, text or NO_DATA, own, attempt=attempt)
+    if properties.content_type != JSON_CONTENT_TYPE:
+        content_type = media_type(str(properties.content_type or ""))
+        if content_type.startswith(BATCH_CONTENT_TYPE):
+            raise MalformedMessage("content_type", "is a batch of CloudEvents; send each by itself")
+        if content_type in STRUCTURED_CONTENT_TYPES:
+            return parse_structured(text, own, attempt=attempt)
+        if text and not is_json(properties.content_type):
+            raise MalformedMessage("content_type", "is not JSON")
+    attributes.setdefault("id", properties.message_id)
+    attributes.setdefault("type", properties.type or routing_key)
+    attributes.setdefault("correlationid", properties.correlation_id)
+    attributes.setdefault("source", properties.app_id)
+    if "time" not in attributes:
+        attributes["time"] = _timestamp(properties.timestamp)
+    return message_from(attributes, text or NO_DATA, own, attempt=attempt)
 
 
 def header_problem(name: str, value: object) -> str | None:
@@ -199,6 +198,8 @@ def received_headers(others: Mapping[str, object]) -> dict[str, HeaderValue]:
     own: dict[str, HeaderValue] = {}
     sizes: dict[str, int] = {}
     for name, received in others.items():
+        if name.startswith(OWN_PREFIX):  # its bucket: most messages have no other
+            continue
         with suppress(TypeError):
             value = header_value(received)
             problem = None if isinstance(value, float) else value_problem(value)

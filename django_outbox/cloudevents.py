@@ -86,6 +86,8 @@ _SPACE = re.compile(r"[ \t\n\r]*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 #: The attributes that are read; the names of others appear in no error.
 _READ: Final = frozenset(ATTRIBUTES)
+#: The same by the names that we give their headers.
+_AS_WRITTEN: Final = {f"{PREFIXES[0]}{name}": name for name in ATTRIBUTES}
 
 
 def attributes_of(message: Message) -> dict[str, str]:
@@ -204,18 +206,21 @@ def split_headers(
     Where one attribute came under several prefixes, the earlier of ``PREFIXES`` counts. Packed headers are
     among the others, each by its name.
     """
-    found: dict[str, tuple[int, object]] = {}
+    attributes: dict[str, object] = {}
+    ranks: dict[str, int] = {}  # of those that came under another name than we write
     others: dict[str, object] = {}
     for name, value in headers.items():
-        if not isinstance(name, str):
-            continue  # a name that is not UTF-8 is nobody's
-        rank, attribute = _attribute(name)
-        if attribute is None:
-            others[name] = value
-        elif attribute not in found or rank < found[attribute][0]:
-            found[attribute] = (rank, value)
-    attributes = {name: value for name, (_, value) in found.items()}
-    return attributes, _unpacked(attributes.pop(PACKED_HEADERS, None)) | others
+        if name in _AS_WRITTEN and not ranks:
+            attributes[_AS_WRITTEN[name]] = value
+        elif isinstance(name, str):  # a name that is not UTF-8 is nobody's
+            rank, attribute = _attribute(name)
+            if attribute is None:
+                others[name] = value
+            elif attribute not in attributes or rank < ranks.get(attribute, 0):
+                attributes[attribute], ranks[attribute] = value, rank
+    if PACKED_HEADERS in attributes:
+        others = _unpacked(attributes.pop(PACKED_HEADERS)) | others
+    return attributes, others
 
 
 def _unpacked(headers: object) -> dict[str, object]:
@@ -422,6 +427,7 @@ def _taken_over(texts: Mapping[str, str], name: str) -> str:
     return fitted(text, _TAKEN_OVER[name]) if text else ""
 
 
+@lru_cache(maxsize=64)
 def _schema_version(text: str | None) -> int:
     if text is None:
         return 1

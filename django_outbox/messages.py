@@ -74,7 +74,10 @@ class Message:
     @property
     def canonical_event_id(self) -> str:
         """The event id with UUIDs in their usual spelling: what other messages and sealed members name."""
-        found = _uuid_of(self.event_id) if self.event_id else self.id
+        usual = str(self.id)
+        if self.event_id in ("", usual):
+            return usual
+        found = _uuid_of(self.event_id)
         return self.event_id if found is None else str(found)
 
     @property

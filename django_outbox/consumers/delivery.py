@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any, TypeAlias
 
 from django_outbox.conf import outbox_settings
@@ -87,28 +88,27 @@ def attempt(consumer: Consumer, message: Message) -> Result:
 
 def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition:
     """The disposition of a delivery after this result, by the consumer's retry policy, and a line in the log."""
-    disposition = disposition_of(result, message.attempt, retry_policy(consumer))
-    match disposition:
-        case Ack(processed):
-            if logger.isEnabledFor(logging.DEBUG):  # this is every message
-                logger.debug(
-                    "%s: %s: %s",
-                    consumer.name,
-                    message.id,
-                    processed.name.lower(),
-                    extra=_extra("delivery_done", consumer, message),
-                )
-        case DeadLetter():
-            pass  # logged by the receiver: another consumer of the message may want it again
-        case again:
-            logger.info(
-                "%s: %s: again in %.1f s: %s",
+    if isinstance(result, Processed):
+        if logger.isEnabledFor(logging.DEBUG):  # this is every message
+            logger.debug(
+                "%s: %s: %s",
                 consumer.name,
                 message.id,
-                again.delay.total_seconds(),
-                again.reason,
-                extra=_extra("delivery_retried", consumer, message),
+                result.name.lower(),
+                extra=_extra("delivery_done", consumer, message),
             )
+        return Ack(result)
+    disposition = disposition_of(result, message.attempt, retry_policy(consumer))
+    # A dead letter is logged by the receiver: another consumer of the message may want it again.
+    if not isinstance(disposition, Ack | DeadLetter):
+        logger.info(
+            "%s: %s: again in %.1f s: %s",
+            consumer.name,
+            message.id,
+            disposition.delay.total_seconds(),
+            disposition.reason,
+            extra=_extra("delivery_retried", consumer, message),
+        )
     return disposition
 
 
@@ -234,7 +234,7 @@ class _Received:
     def __init__(self, position: int, message: Message, declared: Consumer) -> None:
         self.position = position
         self.message = read_message(message.identified(), open_sealed=declared.open)
-        self.row = inbox_row(message)
+        self.row = inbox_row(self.message)
 
 
 class _Batch:
@@ -318,18 +318,15 @@ class _Batch:
 
     def _insert(self, received: Sequence[_Received]) -> list[_Received]:
         """Insert the inbox rows; returns those that were new."""
-        first = {each.message.id: each for each in reversed(received)}
+        # By the ids as numbers, which are hashed and compared without a call of Python.
+        first = {each.message.id.int: each for each in reversed(received)}
         messages = [each.message for each in first.values()]
         for known in inbox.processed_unbound(self.alias, self.declared.name, messages):
-            del first[known]
+            del first[known.int]
         # In one order everywhere: two batches that share messages wait instead of deadlocking.
-        rows = [first[message_id].row for message_id in sorted(first)]
+        rows = [first[number].row for number in sorted(first)]
         inserted = self.database.insert_new(self.declared.name, rows, self._lock_timeout)
-        return [
-            each
-            for each in received
-            if each.message.id in inserted and first[each.message.id] is each
-        ]
+        return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
     def _advance(self, new: list[_Received]) -> list[_Received]:
         """Move the cursors of ``drop_stale``; returns what is not stale."""

@@ -22,6 +22,8 @@ REASON: Final = f"{OWN_PREFIX}reason"
 QUEUE: Final = f"{OWN_PREFIX}queue"
 DEAD_AT: Final = f"{OWN_PREFIX}dead-at"
 
+_NO_WAIT: Final = timedelta(0)
+
 
 def failed_attempts(headers: Mapping[str, Any]) -> int:
     """How many attempts a received message has behind it, by our own count."""
@@ -37,4 +39,4 @@ def has_poison_mark(headers: Mapping[str, Any]) -> bool:
 def still_to_wait(headers: Mapping[str, Any]) -> timedelta:
     """How long a message that comes out of a wait queue has to wait on."""
     left = headers.get(STILL_TO_WAIT)
-    return timedelta(milliseconds=left if isinstance(left, int) and 0 < left < 2**53 else 0)
+    return timedelta(milliseconds=left) if isinstance(left, int) and 0 < left < 2**53 else _NO_WAIT

@@ -76,7 +76,7 @@ class Delivery(Protocol):
 D = TypeVar("D", bound=Delivery)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which triples what it costs to make one
 class Received(Generic[D]):
     """A delivery that could be read, and who takes it: nobody, where no consumer has its topic."""
 
@@ -100,7 +100,7 @@ class Received(Generic[D]):
         if self.queue.is_ordered and len(self.consumers) > 1:
             return False  # all of them are done with it before one gets the next
         is_plain = not (self.may_be_poison or self.too_early)
-        return is_plain and any(each.batch for each in self.consumers)
+        return is_plain and _takes_lists(self.consumers)
 
     @property
     def attempt_record(self) -> AttemptRecord:
@@ -329,6 +329,8 @@ class Receiver(ABC, Generic[D]):
                 taken = [
                     n for n, each in enumerate(received[:judged]) if consumer in each.consumers
                 ]
+                if not taken:
+                    continue
                 reached = self._deliver(consumer, [received[n].message for n in taken], in_order)
                 for n, disposition in zip(taken, reached, strict=not in_order):
                     dispositions[n].append(disposition)
@@ -347,7 +349,7 @@ class Receiver(ABC, Generic[D]):
         """A disposition for each message; with ``in_order`` for none behind the first that comes again."""
         dispositions: list[Disposition] = []
         parts = [messages] if consumer.batch else [[each] for each in messages]
-        for part in parts if messages else ():
+        for part in parts:
             began = monotonic()
             dispositions += (
                 deliver_batch(consumer, part, in_order=in_order)
@@ -485,6 +487,11 @@ def refuse_too_large(body: bytes) -> None:
 def takers(consumers: tuple[Consumer, ...], topic: str) -> tuple[Consumer, ...]:
     """Those of the consumers that take the topic."""
     return tuple(each for each in consumers if each.takes(topic))
+
+
+@lru_cache(maxsize=4096)
+def _takes_lists(consumers: tuple[Consumer, ...]) -> bool:
+    return any(each.batch for each in consumers)
 
 
 def _database_away(consumer: Consumer, dispositions: Sequence[Disposition]) -> str:

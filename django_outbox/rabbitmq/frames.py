@@ -10,7 +10,7 @@ Format: AMQP 0-9-1, 4.2.3 (frames), 4.2.5 (values), 4.2.6 (content), 1.8.3.7 (ba
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import lru_cache
@@ -294,20 +294,32 @@ class _Content:
         self.body: list[bytes] = []
 
     def delivery(self) -> RawDelivery:
-        # A publisher of another language may have any bytes in its names.
-        consumer_tag, at = _read_short(self.method, len(_DELIVER))
-        delivery_tag, redelivered = _TAG_AND_FLAG.unpack_from(self.method, at)
-        exchange, at = _read_short(self.method, at + _TAG_AND_FLAG.size)
-        routing_key, _ = _read_short(self.method, at)
+        method, at = self.method, len(_DELIVER)
+        at += 1 + method[at]
+        delivery_tag, redelivered = _TAG_AND_FLAG.unpack_from(method, at)
+        consumer_tag, exchange, routing_key = _names(
+            method[:at] + method[at + _TAG_AND_FLAG.size :]
+        )
         return RawDelivery(
-            consumer_tag.decode(errors="replace"),
+            consumer_tag,
             delivery_tag,
             bool(redelivered & 1),
-            exchange.decode(errors="replace"),
-            routing_key.decode(errors="replace"),
+            exchange,
+            routing_key,
             self.properties,
             b"".join(self.body),
         )
+
+
+@lru_cache(maxsize=1024)
+def _names(method: bytes) -> tuple[str, ...]:
+    """Consumer tag, exchange and routing key of a ``basic.deliver`` without its tag and flag."""
+    names, at = [], len(_DELIVER)
+    for _ in range(3):
+        name, at = _read_short(method, at)
+        # A publisher of another language may have any bytes in its names.
+        names.append(name.decode(errors="replace"))
+    return tuple(names)
 
 
 # Received properties: read without giving up, sent on without loss. Clients of other languages put every type
@@ -337,8 +349,8 @@ class RawProperties(NamedTuple):
     """Values of types that Python lacks are bytes; a date that it cannot hold is a number."""
     pieces: Mapping[str, bytes]
     """Every property but the headers as it came."""
-    entries: Sequence[tuple[str, bytes]]
-    """Every header: its name, and the whole entry as it came."""
+    table: bytes
+    """The headers as they came, as far as they can be read."""
     rest: bytes = b""
     """What stands in the header table from its fault on."""
     fault: str = ""
@@ -360,6 +372,17 @@ class RawProperties(NamedTuple):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.message_id!r}>"
+
+    @property
+    def entries(self) -> list[tuple[str, bytes]]:
+        """Every header: its name, and the whole entry as it came."""
+        entries, at = [], 0
+        while at < len(self.table):
+            name, value_at = _read_short(self.table, at)
+            _, end = _read_value(self.table, value_at, 0)
+            entries.append((name.decode(errors="replace"), self.table[at:end]))
+            at = end
+        return entries
 
     def copied(
         self,
@@ -401,19 +424,16 @@ def parse_properties(raw: bytes) -> RawProperties:
     except (struct.error, IndexError):
         fault = "its properties break off"
     table = pieces.pop("headers", b"\0\0\0\0")[_LENGTH.size :]
-    entries: list[tuple[str, bytes]] = []
     headers: dict[str, Any] = {}
     at, size = 0, len(table)
     try:
         while at < size:
             value_at = at + 1 + table[at]
-            name = _header_name(table[at + 1 : value_at])
-            headers[name], end = _read_value(table, value_at, 0)
-            entries.append((name, table[at:end]))
-            at = end
+            name = table[at + 1 : value_at].decode("utf-8", "replace")
+            headers[name], at = _read_value(table, value_at, 0)
     except (struct.error, IndexError, ValueError):
         fault = fault or "its headers cannot be read"
-    return RawProperties(headers, pieces, entries, table[at:], fault, **read)
+    return RawProperties(headers, pieces, table[:at], table[at:], fault, **read)
 
 
 def _read_fields(raw: bytes, pieces: dict[str, bytes], read: dict[str, Any]) -> str:
@@ -443,11 +463,6 @@ def _fields(flags: int) -> tuple[tuple[str, str], ...]:
     return tuple((name, form) for name, form in _FIELDS if flags & _FLAG[name])
 
 
-@lru_cache(maxsize=1024)
-def _header_name(raw: bytes) -> str:
-    return raw.decode(errors="replace")
-
-
 def _read_short(raw: bytes, at: int) -> tuple[bytes, int]:
     """A short string and where it ends."""
     end = at + 1 + raw[at]
@@ -461,7 +476,7 @@ def _read_value(raw: bytes, at: int, depth: int) -> tuple[Any, int]:
     tag, at = raw[at], at + 1
     if tag == _STRING:  # nearly every header there is
         start = at + 4
-        end = start + int.from_bytes(raw[at:start], "big")
+        end = start + _LENGTH.unpack_from(raw, at)[0]
         if end > len(raw):
             raise IndexError
         return _text(raw[start:end]), end
