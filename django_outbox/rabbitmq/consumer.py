@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final, assert_never
@@ -54,6 +55,9 @@ logger = logging.getLogger("django_outbox.consumers.rabbitmq")
 
 #: Seconds that an incomplete batch waits for more.
 _LINGER: Final = 0.02
+#: Deliveries that are read in one go, though handled one by one. Between two transactions reading takes much
+#: longer: the processor's caches hold other code by then.
+_READ_AHEAD: Final = 25
 #: A delivery that came back this often may be what ends its consumer.
 _SUSPICIOUS: Final = 2
 
@@ -124,9 +128,10 @@ class QueueConsumer(Receiver[Delivery]):
     ) -> None:
         super().__init__(options.consumers, WHERE, on_turn)
         self._options = options
-        self._lanes = {
-            name: name for name in options.consumed if options.topology.work_queue(name).is_ordered
-        }
+        self._queues = {name: options.topology.work_queue(name) for name in options.consumed}
+        self._lanes = {name: name for name, queue in self._queues.items() if queue.is_ordered}
+        self._read_ahead: dict[int, Received[Delivery]] = {}
+        """By delivery tag, for one turn."""
         self._republisher = Republisher(options.connection, options.topology)
         self._has_received = False
         self._is_cut_off = False
@@ -180,8 +185,9 @@ class QueueConsumer(Receiver[Delivery]):
         """A new subscription to the queues; it connects on its own."""
         self._choose_prefetch()
         self._is_prefetch_wrong = False
+        self._read_ahead.clear()  # tags begin anew
         consumed = self._options.consumed
-        queues = [self._options.topology.work_queue(name) for name in consumed]
+        queues = self._queues.values()
         needed = {queue.dead_letter_queue for queue in queues}
         needed |= {name for queue in queues for _, name in queue.wait_queues}
         self._subscription = Subscription(
@@ -222,14 +228,31 @@ class QueueConsumer(Receiver[Delivery]):
 
     def _turn(self, subscription: Subscription) -> None:
         """Handle what is there, or comes soon."""
-        self._republisher.try_again()
-        self.go_on_waiting()
-        linger = _LINGER if self.batch > 1 else 0.0
-        deliveries = subscription.take(self.batch, self.longest_idle, linger)
-        if deliveries:
-            self.handle([each for each in deliveries if not _ends_as_heartbeat(each)])
-        else:
+        self._catch_up()
+        limit, linger = (self.batch, _LINGER) if self.batch > 1 else (_READ_AHEAD, 0.0)
+        taken = subscription.take(limit, self.longest_idle, linger)
+        deliveries = [each for each in taken if not _ends_as_heartbeat(each)]
+        if not taken:
             refresh_all()
+        elif self.batch > 1:
+            self.handle(deliveries)
+        else:
+            self._handle_singly(deliveries)
+
+    def _handle_singly(self, deliveries: Sequence[Delivery]) -> None:
+        for delivery in deliveries:
+            with suppress(MalformedMessage):  # raised again in its turn
+                self._read_ahead[delivery.tag] = self.read(delivery)
+        for delivery in deliveries:
+            self.handle([delivery])
+            self._catch_up()
+        self._read_ahead.clear()
+
+    def _catch_up(self) -> None:
+        """Go on with what has waited long enough."""
+        self._republisher.try_again()
+        if self.waiting:
+            self.go_on_waiting()
 
     def goes_on(self) -> bool:
         """Not where another prefetch is needed either.
@@ -251,10 +274,12 @@ class QueueConsumer(Receiver[Delivery]):
 
     def read(self, delivery: Delivery) -> Received[Delivery]:
         """The message in a delivery, and who takes it."""
+        if received := self._read_ahead.pop(delivery.tag, None):
+            return received
         refuse_too_large(delivery.body)
         if delivery.properties.fault:
             raise MalformedMessage("message:", delivery.properties.fault)
-        headers, queue = delivery.headers, self._options.topology.work_queue(delivery.queue)
+        headers, queue = delivery.headers, self._queues[delivery.queue]
         message = readable(
             from_amqp(
                 delivery.properties,

@@ -90,6 +90,23 @@ def test_what_it_left_alone_for_another_prefetch_is_not_overtaken(plant):
         assert consumer.goes_on()
 
 
+def test_messages_that_are_read_together_are_handled_and_acknowledged_one_by_one(
+    database, plant, monkeypatch
+):
+    """One that cannot be read is set aside in its turn, and a stop leaves the rest to the broker."""
+    take = Subscription.take
+    monkeypatch.setattr(Subscription, "take", lambda self, *_: take(self, 6, PATIENCE, PATIENCE))
+    messages = [order(n=n) for n in range(5)]
+    for message in [messages[0], received(body="{"), *messages[1:]]:
+        plant.publish(message)
+    seen = []
+    looker = Consumer(name="looker", patterns=("#",), handler=lambda each: seen.append(each.id))
+    Worker(lambda: consume(plant, looker, calls=3)).result()
+    assert seen == [each.id for each in messages[:3]]
+    plant.wait_for_dead(1)
+    wait_until(lambda: plant.broker.count(plant.queue) == 2, "the rest is in the queue again")
+
+
 @ON_SERVERS
 def test_two_workers_get_the_same_message_and_it_is_handled_once(database, plant, workers):
     message = order(do="sleep", seconds=0.2)
