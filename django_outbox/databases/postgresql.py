@@ -163,6 +163,16 @@ _WAIT_BRIEFLY = (
 )
 _WAIT_AS_BEFORE = "set_config('lock_timeout', current_setting('django_outbox.lock_timeout'), TRUE)"
 
+
+@lru_cache(maxsize=16)
+def _insert_one_processed_sql(table: str, patience: float) -> str:
+    return _INSERT_ONE_PROCESSED.format(
+        table=table,
+        wait_briefly=_WAIT_BRIEFLY.format(patience=round(patience * 1000)),
+        wait_as_before=_WAIT_AS_BEFORE,
+    )
+
+
 _DELAYED = f"{NOW} + %s * INTERVAL '1 second'"
 #: Of a message for Debezium: due, and done with.
 _CAPTURED = f"{NOW}, 'published', {NOW}"
@@ -403,8 +413,10 @@ class PostgreSQL(Database):
     def _insert_new(
         self, consumer: str, rows: Sequence[Mapping[str, object]], patience: float
     ) -> set[UUID]:
-        insert = partial(self._insert_processed, consumer, patience)
         unseen = self._sees_one_moment
+        if len(rows) == 1 and not unseen:
+            return self._insert_one_processed(consumer, patience, processed_row(rows[0]))
+        insert = partial(self._insert_processed, consumer, patience)
         parts: list[set[UUID]] = []
         for chunk in chunks(rows):
             parts += self._unseen(insert, chunk) if unseen else [insert(chunk)]
@@ -426,13 +438,9 @@ class PostgreSQL(Database):
     def _insert_one_processed(
         self, consumer: str, patience: float, values: tuple[UUID, str, str, str, int | None]
     ) -> set[UUID]:
-        sql = _INSERT_ONE_PROCESSED.format(
-            table=self.inbox_table,
-            wait_briefly=_WAIT_BRIEFLY.format(patience=round(patience * 1000)),
-            wait_as_before=_WAIT_AS_BEFORE,
-        )
+        sql = _insert_one_processed_sql(self.inbox_table, patience)
         with self.connection.cursor() as cursor:
-            cursor.execute(sql, (consumer, *values))
+            cursor.execute(sql, (consumer, str(values[0]), *values[1:]))
             if cursor.rowcount == 1:
                 return {values[0]}
             if self.connection.savepoint_ids:  # the transaction goes on, and is the caller's
@@ -459,15 +467,19 @@ class PostgreSQL(Database):
     @property
     def _is_undone(self) -> bool:
         # After an error that a cursor raised Django goes on, and the server makes a rollback of the commit.
-        return super()._is_undone or (
-            self.connection.connection.info.transaction_status == _IN_ERROR
+        connection = self.connection
+        return bool(
+            connection.needs_rollback
+            or connection.closed_in_transaction
+            or connection.connection.info.transaction_status == _IN_ERROR
         )
 
     @property
     def _sees_one_moment(self) -> bool:
         """Whether the transaction sees the database as it was at its beginning."""
         connection: Any = self.connection  # the stubs do not know its isolation_level
-        connection.ensure_connection()
+        if connection.connection is None:
+            connection.ensure_connection()
         return bool(connection.isolation_level == IsolationLevel.REPEATABLE_READ)
 
     def _unseen(
