@@ -24,6 +24,7 @@ from django_outbox.encryption.queries import literal_to_insert
 def install() -> None:
     """Wrap them, once. Nothing changes for models without encrypted fields."""
     wrappers: list[tuple[type, str, Callable[..., Any]]] = [
+        (SQLInsertCompiler, "execute_sql", _execute_insert),
         (SQLInsertCompiler, "insert", _insert),
         (SQLUpdateCompiler, "update", _update),
         (DatabaseSchemaEditor, "add_field", _add_field),
@@ -33,23 +34,56 @@ def install() -> None:
         setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
 
 
+class _Inserted:
+    """An encrypted field that hands the backend no expression: its refusal would print the values in it."""
+
+    def __init__(self, field: EncryptedField) -> None:
+        self._field = field
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._field, name)
+
+    def get_db_prep_save(self, value: Any, connection: Any) -> Any:
+        __traceback_hide__ = True
+        prepared = self._field.get_db_prep_save(value, connection)
+        return literal_to_insert(self._field, prepared, connection)
+
+
+def _execute_insert(compiler: Any, execute: Any, returning_fields: Any = None) -> Any:
+    query = compiler.query
+    query.fields = [_Inserted(f) if isinstance(f, EncryptedField) else f for f in query.fields]
+    return execute(compiler, returning_fields)
+
+
 def _insert(
     compiler: Any, insert: Any, documents: list[dict[str, Any]], returning_fields: Any = None
 ) -> Any:
     __traceback_hide__ = True
-    fields: list[Any] = [each for each in compiler.query.fields if isinstance(each, EncryptedField)]
+    fields = [each for each in compiler.query.fields if isinstance(each, _Inserted)]
     for field in fields:
-        for document in documents:
-            stored = literal_to_insert(field, document[field.column], compiler.connection)
-            document[field.column] = stored
-            if field.blind_index is not None:
-                is_token = stored is not None and crypto.is_well_formed(stored)
-                document[field.blind_index.column] = crypto.parse(stored).tag if is_token else None
+        if field.blind_index is not None:
+            for document in documents:
+                document[field.blind_index.column] = _tag_in(document[field.column])
     ids = insert(compiler, documents, returning_fields)
     if not (fields and returning_fields):
         return ids
     # The backend answers with ids, whatever was asked for. pymongo has put them into the documents too.
-    return [tuple(each.get(field.column) for field in returning_fields) for each in documents]
+    return [
+        tuple(_returned(field, each, compiler.connection) for field in returning_fields)
+        for each in documents
+    ]
+
+
+def _returned(field: Any, document: dict[str, Any], connection: Any) -> Any:
+    """What the instance gets. Since 6.0 Django asks for fields that were given an expression too."""
+    stored = document.get(field.column)
+    if isinstance(field, EncryptedField):
+        return field.from_db_value(stored, None, connection)
+    return stored
+
+
+def _tag_in(stored: str | None) -> str | None:
+    return crypto.parse(stored).tag if stored and crypto.is_well_formed(stored) else None
 
 
 def _update(compiler: Any, update: Any, criteria: Any, pipeline: list[Any]) -> Any:

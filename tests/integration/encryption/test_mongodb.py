@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from django.core.exceptions import FieldError
-from django.db import connection, migrations, models
+from django.db import IntegrityError, connection, migrations, models
 from django.db.migrations.state import ProjectState
 from django.db.models import Value
 from django.db.models.functions import Cast, Coalesce
@@ -70,6 +70,13 @@ def test_values_are_found_after_migrations_that_write_them_or_their_index() -> N
     )
     assert cards.get(code="one").pin == "a secret"
     assert "a secret" not in str([*connection.get_collection("shop_card").find()])
+
+
+def test_a_literal_of_a_new_row_is_a_value_like_any_other() -> None:
+    Customer.objects.create(notes=Value("once")).save()
+    assert Customer.objects.get().notes == "once"
+    with pytest.raises(IntegrityError):
+        Customer.objects.create(notes=Value(None))
 
 
 def refusals() -> str:
