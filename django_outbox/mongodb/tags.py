@@ -86,8 +86,14 @@ def _tag_in(stored: str | None) -> str | None:
     return crypto.parse(stored).tag if stored and crypto.is_well_formed(stored) else None
 
 
-def _update(compiler: Any, update: Any, criteria: Any, pipeline: list[Any]) -> Any:
+def _update(compiler: Any, update: Any, criteria: Any, pipeline: Any) -> Any:
     __traceback_hide__ = True  # The criteria may hold a value that is not sealed yet.
+    if isinstance(pipeline, dict):  # With Queryable Encryption: plain values, and no stages.
+        values = pipeline["$set"]
+        for field, _model, _value in compiler.query.values:
+            if index := _index_of(field):
+                values[index.column] = _tag_in(values[field.column])
+        return update(compiler, criteria, pipeline)
     indexes = [_index_of(field) for field, _model, _value in compiler.query.values]
     stages = [_tagging(index, compiler.connection) for index in indexes if index is not None]
     return update(compiler, criteria, [*pipeline, *stages])

@@ -10,6 +10,7 @@ from django.db import IntegrityError, connection, migrations, models
 from django.db.migrations.state import ProjectState
 from django.db.models import Value
 from django.db.models.functions import Cast, Coalesce
+from django.db.models.sql import UpdateQuery
 from django.test.utils import isolate_apps
 
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, checks
@@ -77,6 +78,18 @@ def test_a_literal_of_a_new_row_is_a_value_like_any_other() -> None:
     assert Customer.objects.get().notes == "once"
     with pytest.raises(IntegrityError):
         Customer.objects.create(notes=Value(None))
+
+
+@pytest.mark.parametrize("name", ["name", "tax_id"])
+def test_an_update_without_stages_as_queryable_encryption_sends_it(name: str) -> None:
+    row = Customer.objects.create(tax_id="1")
+    query = UpdateQuery(Customer)
+    query.add_update_values({name: "2"})
+    query.get_initial_alias()
+    compiler: Any = query.get_compiler("default")
+    field: Any = Customer._meta.get_field(name)
+    compiler.update({}, {"$set": {name: field.get_db_prep_save("2", connection)}})
+    assert Customer.objects.get(**{name: "2"}) == row
 
 
 def refusals() -> str:
