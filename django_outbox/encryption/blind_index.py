@@ -189,6 +189,13 @@ class BlindExact(Lookup):
             )
         return self.rhs
 
+    def get_group_by_cols(self) -> list[Any]:
+        """The index too: a condition on groups sees only the columns that they were made by."""
+        columns = super().get_group_by_cols()
+        if isinstance(self.lhs, Col) and (index := getattr(self.lhs.target, "blind_index", None)):
+            return [*columns, index.get_col(self.lhs.alias)]
+        return columns
+
     def as_sql(self, compiler: Any, connection: Any) -> Any:
         """The index column among the tags of the value under every active index key."""
         __traceback_hide__ = True

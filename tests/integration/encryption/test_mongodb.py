@@ -8,13 +8,13 @@ import pytest
 from django.core.exceptions import FieldError
 from django.db import IntegrityError, connection, migrations, models
 from django.db.migrations.state import ProjectState
-from django.db.models import Value
+from django.db.models import Count, Q, Value
 from django.db.models.functions import Cast, Coalesce
 from django.db.models.sql import UpdateQuery
 from django.test.utils import isolate_apps
 
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, checks
-from tests.encryptionapp.models import Customer
+from tests.encryptionapp.models import Customer, Order
 from tests.integration.encryption.conftest import stored
 
 pytestmark = [
@@ -90,6 +90,16 @@ def test_an_update_without_stages_as_queryable_encryption_sends_it(name: str) ->
     field: Any = Customer._meta.get_field(name)
     compiler.update({}, {"$set": {name: field.get_db_prep_save("2", connection)}})
     assert Customer.objects.get(**{name: "2"}) == row
+
+
+def test_a_look_up_beside_an_aggregate_finds_its_rows() -> None:
+    row = Customer.objects.create(tax_id="1")
+    order = Order.objects.create(customer=row, number=1)
+    customers = Customer.objects.only("name").annotate(n=Count("orders"))
+    assert list(customers.filter(Q(n=7) | Q(tax_id="1"))) == [row]
+    assert not customers.exclude(n=1, tax_id="1")
+    orders = Order.objects.annotate(n=Count("pk"))
+    assert list(orders.filter(Q(n=7) | Q(customer__tax_id="1"))) == [order]
 
 
 def refusals() -> str:
