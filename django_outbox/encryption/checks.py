@@ -226,7 +226,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                     found += [*_check_field(column), *_check_database(column)]
                 elif isinstance(column, BlindIndexField):
                     found += _check_index(column)
-                elif isinstance(getattr(column, "base_field", None), EncryptedField):
+                elif _holds_encrypted(column):
                     text = (
                         f"{label_of(column)}: an encrypted field cannot be part of another one; its keys"
                         " would be counted nowhere, and given up while they are in use."
@@ -235,6 +235,11 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                     found.append(_message("E029", text, hint, column))
             found += _check_text(model)
     return [*found, *_check_contexts()]
+
+
+def _holds_encrypted(column: Any) -> bool:
+    base = getattr(column, "base_field", None)
+    return base is not None and (isinstance(base, EncryptedField) or _holds_encrypted(base))
 
 
 def _compares_tokens(field: EncryptedField, option: str) -> CheckMessage:

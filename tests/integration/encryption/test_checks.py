@@ -365,6 +365,7 @@ def test_a_uniqueness_that_django_would_check_by_the_old_value():
 
 def test_an_array_of_sealed_values_whose_keys_nobody_would_count():
     assert check(f=ArrayField(EncryptedTextField())) == ["E029"]
+    assert check(f=ArrayField(ArrayField(EncryptedTextField()))) == ["E029"]
 
 
 def test_a_text_of_the_model_that_tells_an_encrypted_value():
