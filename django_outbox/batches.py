@@ -44,7 +44,7 @@ class Limits:
         return ("niceness", "available_at", "id") if self.by_priority else ("available_at", "id")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which triples what it costs to make one
 class Claimed:
     """One row under lease, as it will be published."""
 

@@ -309,7 +309,9 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             correlation_id,
             causation_id,
         ) = row
-        message = Message(
+        # Past the frozen class's __init__, which would take as long as all else here.
+        message = object.__new__(Message)
+        vars(message).update(
             id=message_id if type(message_id) is UUID else UUID(message_id),
             body=payload,
             topic=topic,

@@ -17,6 +17,7 @@ from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
 
 
 class DatabaseNow(Now):
@@ -69,7 +70,7 @@ def as_aware(value: datetime | str | int) -> datetime:
     read a timestamp in Python; MySQL gives a naive time, SQLite a text without an offset.
     """
     if isinstance(value, int):
-        return EPOCH + timedelta(microseconds=value)
+        return EPOCH + _MICROSECOND * value
     if isinstance(value, str):
         value = datetime.fromisoformat(value)
     return value.replace(tzinfo=UTC) if value.tzinfo is None else value.astimezone(UTC)

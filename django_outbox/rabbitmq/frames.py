@@ -121,13 +121,14 @@ def encoded_properties(message: Message) -> bytes:
     a message costs is this. Raises ``UnsendableMessage``, which names the part and holds no value.
     """
     flags = _ALWAYS
-    table = _message_headers(message)
-    parts = [_known_short(JSON_CONTENT_TYPE, "content_type"), _LENGTH.pack(len(table)), table]
-    parts.append(_PERSISTENT)
+    own = own_attributes(message)
+    table = _message_headers(message, own)
+    parts = [_JSON, _LENGTH.pack(len(table)), table, _PERSISTENT]
     if message.correlation_id:
         flags |= _FLAG["correlation_id"]
         parts.append(_short(message.correlation_id, "correlation_id"))
-    parts.append(_short(str(message.id), "message_id"))
+    message_id = str(message.id) if message.event_id else own["id"]
+    parts.append(_short(message_id, "message_id"))
     if message.created_at is not None:
         flags |= _FLAG["timestamp"]
         timestamp = int(message.created_at.timestamp())
@@ -141,7 +142,7 @@ def encoded_properties(message: Message) -> bytes:
     return _FLAGS.pack(flags) + b"".join(parts)
 
 
-def _message_headers(message: Message) -> bytes:
+def _message_headers(message: Message, own: Mapping[str, str]) -> bytes:
     parts: list[bytes] = []
     add = parts.append
     for name, value in message.headers.items():
@@ -149,7 +150,7 @@ def _message_headers(message: Message) -> bytes:
             add(_known_short(name, "a header name"))
             add(_value(name, value))
     add(_shared_headers(*sharing(message)))
-    add(_attribute_headers(own_attributes(message)))
+    add(_attribute_headers(own))
     if message.is_ordered:
         add(_BUCKET_HEADERS[bucket_of(message.aggregate_id)])
     return b"".join(parts)
@@ -206,6 +207,7 @@ def utf8(text: str, part: str) -> bytes:
 _known_short = lru_cache(maxsize=2048)(_short)
 #: The name of an attribute's header, and the mark of a long string.
 _ATTRIBUTE_NAMES: Final = {name: _short(f"ce-{name}", name) + b"S" for name in ATTRIBUTES}
+_JSON: Final = _short(JSON_CONTENT_TYPE, "content_type")
 _BUCKET_HEADERS: Final = {name: _short(name, name) + _TRUE for name in BUCKETS}
 _ALWAYS: Final = sum(
     _FLAG[name] for name in ("content_type", "headers", "delivery_mode", "message_id", "type")

@@ -201,6 +201,8 @@ def rounds(claimed: Sequence[Claimed], ordering_of: OrderingOf) -> list[list[Cla
 
 # Receipts + attempts + policies -> Settlements: what a publish means for the rows. Pure.
 
+_PUBLISHED = Published()
+
 
 def settlements(
     claimed: Sequence[Claimed],
@@ -241,7 +243,7 @@ def settlement(
     """What becomes of the row. ``attempts`` counts from 1, this one included."""
     match receipt.outcome:
         case Outcome.CONFIRMED:
-            return Published()
+            return _PUBLISHED
         case Outcome.EXPIRED:
             return Expired()
         case Outcome.NOT_SENT | Outcome.BROKER_DOWN:
