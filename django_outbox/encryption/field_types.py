@@ -278,6 +278,10 @@ class EncryptedBinaryField(EncryptedField):
 
     def to_plaintext(self, value: Any) -> bytes:
         """The bytes themselves."""
+        if (
+            isinstance(value, str) and not value
+        ):  # what Django gives a text column without a default
+            return b""
         if not isinstance(value, bytes | bytearray | memoryview):
             raise _wrong(self, "bytes", value)
         return bytes(value)

@@ -17,7 +17,7 @@ from django.db import connection, models
 from django.db.models import Case, Count, F, Q, Subquery, Value, When
 from django.db.models.functions import Coalesce, Concat, Lower
 
-from django_outbox.encryption import EncryptedCharField, stored_values
+from django_outbox.encryption import EncryptedBinaryField, EncryptedCharField, stored_values
 from django_outbox.encryption.exceptions import DecryptionFailed
 from django_outbox.encryption.masking import StoredValue
 from tests.conftest import WITH_MONGODB
@@ -363,3 +363,9 @@ def test_a_query_shows_no_clear_value(django_assert_num_queries: Any):
     with django_assert_num_queries(1) as captured:
         list(query.all())
     assert "98765432109" not in captured.captured_queries[0]["sql"]
+
+
+def test_a_binary_field_that_is_left_blank_holds_no_bytes(database):
+    field = EncryptedBinaryField(blank=True)
+    of_a_migration = database.connection.SchemaEditorClass._effective_default(field)
+    assert field.to_plaintext(of_a_migration) == field.to_plaintext(field.get_default()) == b""
