@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 from django.apps import apps
 from django.conf import settings
 from django.db import connections
@@ -140,6 +142,17 @@ def database(
                 empty_tables()
             finally:
                 point_default_at(settings.TEST_DEFAULT_DATABASE)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def redis_sockets_are_closed() -> Iterator[None]:
+    """Celery leaves those of its result backends to the garbage collector, whose warning fails a later test."""
+    connect = redis.Connection._connect
+    with ExitStack() as sockets, pytest.MonkeyPatch.context() as patched:
+        patched.setattr(
+            redis.Connection, "_connect", lambda self: sockets.enter_context(connect(self))
+        )
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -34,7 +34,7 @@ __all__ = ["redis_server", "workers"]
 @pytest.fixture
 def redis_url() -> Iterator[str]:
     services.require(services.REDIS_URL, "Redis")
-    url = services.REDIS_URL.rpartition("/")[0] + "/13"
+    url = services.own_redis_url()
     yield url
     redis.Redis.from_url(url).flushdb()
 

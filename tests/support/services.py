@@ -60,3 +60,9 @@ def do_without(reason: str) -> NoReturn:
 def session_name(prefix: str = "outbox_test") -> str:
     """A name that no other test session uses: for databases, vhosts, queues."""
     return f"{prefix}_{os.getpid()}"
+
+
+def own_redis_url() -> str:
+    """A database of Redis that this process may empty, while up to three others run tests too."""
+    number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    return f"{REDIS_URL.rpartition('/')[0]}/{12 + number % 4}"

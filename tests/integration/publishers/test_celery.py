@@ -62,7 +62,7 @@ def app_on(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
 def redis_url() -> Iterator[str]:
     """A database of the Redis server that no worker of another test reads."""
     services.require(services.REDIS_URL, "Redis")
-    url = services.REDIS_URL.rpartition("/")[0] + "/14"
+    url = services.own_redis_url()
     yield url
     redis.Redis.from_url(url).flushdb()
 

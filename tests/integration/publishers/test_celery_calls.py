@@ -64,7 +64,7 @@ pytestmark = pytest.mark.usefixtures("no_app_stays")
 def results() -> Iterator[str]:
     """Where results are kept."""
     services.require(services.REDIS_URL, "Redis")
-    url = services.REDIS_URL.rpartition("/")[0] + "/12"
+    url = services.own_redis_url()
     yield url
     redis.Redis.from_url(url).flushdb()
 
