@@ -30,8 +30,7 @@ from django_outbox.event_types.sealing import Mark, sealed_members
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.publishers import locmem
-from django_outbox.publishers.base import Outcome, Publisher, Receipt
-from django_outbox.publishers.in_process import InProcessPublisher
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Publisher, Receipt
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
 from django_outbox.routing import EVENT_KINDS, Kind

@@ -24,9 +24,8 @@ from django_outbox.admin.lists import query_string
 from django_outbox.conf import outbox_settings
 from django_outbox.models import Status
 from django_outbox.operations.changes import REQUEUE
-from django_outbox.operations.explanations import explain
 from django_outbox.operations.selection import Selection, every_message
-from django_outbox.operations.states import State, blocking_the_oldest
+from django_outbox.operations.states import State, blocking_the_oldest, explain
 from django_outbox.operations.stats import (
     Count,
     FailureGroup,

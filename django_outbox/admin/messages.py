@@ -39,15 +39,14 @@ from django_outbox.admin.payload import (
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
-from django_outbox.event_types.masking import hide_arguments
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.event_types.sealing import tags_to_search
+from django_outbox.event_types.sealing import hide_arguments, tags_to_search
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.explanations import explain
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import (
     State,
     blocked_by,
+    explain,
     state_of,
     waiting_behind,
     with_state,

@@ -23,8 +23,7 @@ from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
 from django_outbox.encryption.crypto import WRAPPER, is_wrapper, member_kid
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
-from django_outbox.event_types.masking import personal_members
-from django_outbox.event_types.sealing import open_members
+from django_outbox.event_types.sealing import open_members, personal_members
 from django_outbox.event_types.sensitive_fields import Member
 
 #: Characters of a payload that are shown; one of a mebibyte would stop a browser.

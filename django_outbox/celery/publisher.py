@@ -32,9 +32,8 @@ from django_outbox.celery.calls import encoded
 from django_outbox.celery.format import to_celery
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
 from django_outbox.messages import Message
-from django_outbox.publishers.base import Outcome, Receipt
+from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.publishers.options import OptionReader, Problem, WrongOption, flag, seconds, text
-from django_outbox.publishers.unexpected import unexpected_error
 from django_outbox.rabbitmq.frames import Outgoing, utf8
 from django_outbox.rabbitmq.options import CONNECTION_KEYS, read_connection_options
 from django_outbox.rabbitmq.publisher import (

@@ -46,11 +46,11 @@ from django_outbox.consumers.policy import (
     Failed,
     Failure,
     Postpone,
+    Prefetch,
     Result,
     RetryLater,
     disposition_of,
 )
-from django_outbox.consumers.prefetch import Prefetch
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases.errors import is_retryable, lost_connection
 from django_outbox.exceptions import (

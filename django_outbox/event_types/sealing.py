@@ -1,4 +1,4 @@
-"""Seal the personal members of a payload, open them again, and tag it for support's search.
+"""Seal the personal members of a payload, open or mask them, and tag it for support's search.
 
 The schema's marks alone decide which members are personal. Each is sealed for its place: a member moved to
 another message, topic or path does not open.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
+from copy import deepcopy
 from typing import Any
 from uuid import UUID
 
@@ -36,11 +37,13 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.fingerprints import verify_for_searching, verify_for_writing
 from django_outbox.encryption.keyrings import Key, Keyring, blind_tag
+from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.normalisers import normalise
 from django_outbox.event_types.registry import UNSEALED_SECRETS, EventType, all_event_types
 from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
+from django_outbox.routing import DJANGO_TASKS
 
 __all__ = ["Mark", "Member"]
 
@@ -186,3 +189,41 @@ def _tag(key: Key, value: str, normalisers: tuple[str, ...]) -> str:
     __traceback_hide__ = True
     normalised = normalise(value, normalisers)
     return f"{key.kid}:{blind_tag(key.secret, _CONTEXT, normalised)}" if normalised else ""
+
+
+# A payload as people may see it: without its personal members.
+
+
+def masked_payload(topic: str, payload: Any) -> Any:
+    """A copy with ``MASK`` in place of everything personal."""
+    __traceback_hide__ = True
+    holder = [deepcopy(payload)]
+    for member in personal_members(topic, holder):
+        member.replace(MASK)
+    return holder[0]
+
+
+def hide_arguments(topic: str, payload: Any) -> None:
+    """Take the arguments out of the call of a Django task: nobody is shown them."""
+    if topic.startswith(f"{DJANGO_TASKS}.") and isinstance(payload, dict):
+        payload.pop("arguments", None)
+
+
+def personal_members(topic: str, holder: list[Any]) -> list[Member]:
+    """What any version of the topic marks in the payload ``holder[0]``, or is sealed: outermost members only."""
+    __traceback_hide__ = True
+    if is_wrapper(holder[0]):
+        return [Member("", holder, 0)]
+    found = {
+        member.pointer: member
+        for each in all_event_types()
+        if each.topic == topic
+        for mark in Mark
+        for member in each.sensitive_fields.members(holder[0], mark)
+    }
+    found |= {member.pointer: member for member in sealed_members(holder[0])}
+    outermost: list[Member] = []
+    for pointer in sorted(found):
+        if not outermost or not pointer.startswith(f"{outermost[-1].pointer}/"):
+            outermost.append(found[pointer])
+    return outermost

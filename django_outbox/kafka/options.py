@@ -8,8 +8,15 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
-from django_outbox.publishers.options import OptionReader, Problem, WrongOption, seconds, text
-from django_outbox.publishers.queue_options import queues_by_name, whole
+from django_outbox.publishers.options import (
+    OptionReader,
+    Problem,
+    WrongOption,
+    queues_by_name,
+    seconds,
+    text,
+    whole,
+)
 from django_outbox.routing import matches, overlap, pattern_regex
 
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)

@@ -15,9 +15,8 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions, read_options
 from django_outbox.kafka.records import to_kafka
 from django_outbox.messages import Message
-from django_outbox.publishers.base import Outcome, Receipt
+from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.publishers.options import Problem
-from django_outbox.publishers.unexpected import unexpected_error
 
 if TYPE_CHECKING:
     from django_outbox.kafka.client import Client, Sending

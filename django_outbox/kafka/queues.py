@@ -20,8 +20,7 @@ from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.options import KafkaOptions, read_options
-from django_outbox.publishers.options import OptionReader, Problem
-from django_outbox.publishers.queue_options import read_queue
+from django_outbox.publishers.options import OptionReader, Problem, read_queue
 from django_outbox.publishers.registry import publisher_class
 
 #: Letters wait for a person. Kafka deletes after seven days unless it is told otherwise.

@@ -17,7 +17,7 @@ from django_outbox.consumers.dead_letters import (
     SeveralStores,
     Visit,
 )
-from django_outbox.event_types.masking import hide_arguments, masked_payload
+from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage, OutboxError
 from django_outbox.kafka.queues import clusters
 from django_outbox.logs import messages_in_words

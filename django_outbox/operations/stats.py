@@ -17,9 +17,8 @@ from django.db.models.functions import Left, TruncMinute
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.databases.bounded import Question
+from django_outbox.databases.bounded import Question, estimated_rows
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
-from django_outbox.databases.estimates import estimated_rows
 from django_outbox.logs import messages_in_words
 from django_outbox.models import (
     IsBlocked,

@@ -1,7 +1,8 @@
-"""The contract of every publisher. Pure."""
+"""The contract of every publisher, and what publishers have in common. Pure."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -9,6 +10,7 @@ from enum import Enum, auto
 from typing import Any, ClassVar, Protocol, runtime_checkable
 from uuid import UUID
 
+from django_outbox.logs import where_raised
 from django_outbox.messages import Message
 
 __all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
@@ -101,3 +103,57 @@ class Publisher(Protocol):
         A problem names its place: ``OUTBOX['PUBLISHERS'][alias]`` and the option.
         """
         ...
+
+
+# What publishers that need no broker have in common.
+
+
+class InProcessPublisher:
+    """Publishes in the relay's own thread. There is nothing to connect to, to probe or to close."""
+
+    supports_concurrent_publish: ClassVar[bool] = False
+    option_names: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
+        self.alias = alias
+
+    def probe(self) -> str:
+        """Always takes messages."""
+        return ""
+
+    def close(self) -> None:
+        """Nothing to close."""
+
+    @classmethod
+    def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
+        """Options that do not exist, as (problem, hint)."""
+        known = ", ".join(map(repr, cls.option_names)) or "none"
+        return [
+            (
+                f"OUTBOX['PUBLISHERS'][{alias!r}][{name!r}] is not an option of {cls.__name__}.",
+                f"Its options: {known}.",
+            )
+            for name in options
+            if name not in cls.option_names
+        ]
+
+
+# The receipts of a publisher that met an error which it does not know.
+
+logger = logging.getLogger(__name__)
+
+
+def unexpected_error(alias: str, error: Exception, messages: Sequence[Message]) -> list[Receipt]:
+    """An outage for each of the messages: nobody knows what was sent, so all of it is sent again.
+
+    Logs where it was raised, without the error's text, which may hold a message's values.
+    """
+    reason = f"the publisher raised {type(error).__name__}"
+    logger.error(
+        "%r: %s.\n%s",
+        alias,
+        reason,
+        where_raised(error),
+        extra={"event": "unforeseen", "publisher": alias, "reason": reason},
+    )
+    return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]

@@ -7,8 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TextIO
 
 from django_outbox.messages import Message
-from django_outbox.publishers.base import Outcome, Receipt
-from django_outbox.publishers.in_process import InProcessPublisher
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 
 
 class ConsolePublisher(InProcessPublisher):

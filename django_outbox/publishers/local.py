@@ -15,8 +15,7 @@ from django_outbox.consumers.registry import consumers_for
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
-from django_outbox.publishers.base import Outcome, Receipt
-from django_outbox.publishers.in_process import InProcessPublisher
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 
 _OPTION = "WITHOUT_CONSUMER"
 _CHOICES = ("reject", "confirm")

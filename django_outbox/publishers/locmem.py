@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from django_outbox.messages import Message
-from django_outbox.publishers.base import Outcome, Receipt
-from django_outbox.publishers.in_process import InProcessPublisher
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 
 #: Everything that this process has published through ``LocMemPublisher``, oldest first. The ``outbox``
 #: fixture and ``OutboxTestMixin`` empty it before each test; ``outbox.clear()`` does it by hand.

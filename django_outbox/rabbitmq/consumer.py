@@ -23,9 +23,9 @@ from django_outbox.consumers.policy import (
     DeadLetter,
     Disposition,
     Postpone,
+    Prefetch,
     RetryLater,
 )
-from django_outbox.consumers.prefetch import Prefetch
 from django_outbox.consumers.receiver import (
     Received,
     Receiver,

@@ -25,9 +25,8 @@ from pika import exceptions, spec
 from django_outbox.amqp import SHORT_STRING_BYTES
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
 from django_outbox.messages import Message
-from django_outbox.publishers.base import Outcome, Receipt
+from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.publishers.options import OptionReader, Problem, WrongOption, flag, seconds, text
-from django_outbox.publishers.unexpected import unexpected_error
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.frames import Outgoing, encoded_properties, publish_frames, utf8
 from django_outbox.rabbitmq.options import (

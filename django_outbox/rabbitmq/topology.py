@@ -31,8 +31,15 @@ from django_outbox.amqp import BUCKETS
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.queues import BrokerUnavailable, ConsumedQueue, Finding, State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.publishers.options import OptionReader, Problem, WrongOption, text
-from django_outbox.publishers.queue_options import queues_by_name, read_queue, whole
+from django_outbox.publishers.options import (
+    OptionReader,
+    Problem,
+    WrongOption,
+    queues_by_name,
+    read_queue,
+    text,
+    whole,
+)
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal, why_lost
 from django_outbox.rabbitmq.options import (
     CONNECTION_KEYS,

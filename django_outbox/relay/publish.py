@@ -25,8 +25,7 @@ from typing import TypeAlias
 from django_outbox.batches import Batch, Claimed
 from django_outbox.conf import OutboxSettings
 from django_outbox.observers import Publishing, publishing
-from django_outbox.publishers.base import Outcome, Publisher, Receipt
-from django_outbox.publishers.unexpected import unexpected_error
+from django_outbox.publishers.base import Outcome, Publisher, Receipt, unexpected_error
 from django_outbox.relay.policy import is_exhausted, queue_of, rounds
 from django_outbox.relay.process import Stop
 from django_outbox.routing import Ordering

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from django_outbox.admin.dashboard import bars
-from django_outbox.operations.explanations import EXPLANATIONS, explain
+from django_outbox.operations.states import EXPLANATIONS, explain
 from django_outbox.operations.stats import Count, Minute
 from django_outbox.templatetags.outbox_admin import outbox_count
 from django_outbox.times import in_words

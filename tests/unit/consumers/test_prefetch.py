@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_outbox.consumers.prefetch import Prefetch
+from django_outbox.consumers.policy import Prefetch
 
 
 def prefetch(queues: int = 1) -> Prefetch:
