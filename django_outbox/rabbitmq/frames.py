@@ -1,7 +1,7 @@
 """Messages as AMQP 0-9-1 frames: written for the broker, and taken out of what it sends. Pure.
 
 Everything else on a connection is pika's. It would take longer, and it gives up the connection over header
-values that it does not understand: docs/decisions/framing.md.
+values that it does not understand: docs/decisions/rabbitmq.md.
 
 Format: AMQP 0-9-1, 4.2.3 (frames), 4.2.5 (values), 4.2.6 (content), 1.8.3.7 (basic.publish) and 1.8.3.13
 (basic.deliver), with the types of table values that RabbitMQ has.

@@ -1,7 +1,7 @@
 """Republish a received message: to wait for its next attempt, or into the dead-letter queue.
 
 The copy is published with a confirm before the delivery is acknowledged, so a message is in two
-places for a moment and never in none. See docs/decisions/retries-on-rabbitmq.md.
+places for a moment and never in none. See docs/decisions/rabbitmq.md.
 """
 
 from __future__ import annotations
