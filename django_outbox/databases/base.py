@@ -145,22 +145,30 @@ class NewMessage(NamedTuple):
         return self[: len(NEW_COLUMNS)]
 
 
-#: The columns that a new row brings along, and what PostgreSQL calls their types.
+class Column(NamedTuple):
+    """A column that a new row brings along."""
+
+    type: str
+    """As PostgreSQL calls it."""
+    default: object = ...
+    """What the table fills in by itself."""
+
+
 NEW_COLUMNS = {
-    "message_id": "uuid",
-    "topic": "text",
-    "schema_version": "smallint",
-    "aggregate_type": "text",
-    "aggregate_id": "text",
-    "sequence": "bigint",
-    "payload": "jsonb",
-    "headers": "jsonb",
-    "correlation_id": "text",
-    "causation_id": "text",
-    "size": "integer",
-    "index_tag": "text",
-    "kind": "text",
-    "niceness": "smallint",
+    "message_id": Column("uuid"),
+    "topic": Column("text"),
+    "schema_version": Column("smallint", 1),
+    "aggregate_type": Column("text", ""),
+    "aggregate_id": Column("text", ""),
+    "sequence": Column("bigint", None),
+    "payload": Column("jsonb"),
+    "headers": Column("jsonb", "{}"),
+    "correlation_id": Column("text", ""),
+    "causation_id": Column("text", ""),
+    "size": Column("integer"),
+    "index_tag": Column("text", ""),
+    "kind": Column("text", Kind.EVENT.value),
+    "niceness": Column("smallint", None),
 }
 
 

@@ -105,21 +105,9 @@ RETURNING id, created_at::text{available_at}
 # Whichever unique index it is: in a partitioned table, that of message ids is each partition's own.
 _ON_CONFLICT = "ON CONFLICT DO NOTHING"
 
-#: What the table fills in by itself. Most events leave half of it so, and every value that travels costs the
-#: caller's transaction.
-_FILLED_IN = {
-    "schema_version": 1,
-    "aggregate_type": "",
-    "aggregate_id": "",
-    "sequence": None,
-    "headers": "{}",
-    "correlation_id": "",
-    "causation_id": "",
-    "index_tag": "",
-    "kind": Kind.EVENT.value,
-    "niceness": None,
-}
-_DEFAULTS = tuple(_FILLED_IN.get(column, ...) for column in NEW_COLUMNS)
+# Most events leave half of the columns at their defaults, and every value that travels costs the caller's transaction.
+_DEFAULTS = tuple(column.default for column in NEW_COLUMNS.values())
+_TYPES = tuple(column.type for column in NEW_COLUMNS.values())
 
 
 @lru_cache(maxsize=256)
@@ -388,7 +376,7 @@ class PostgreSQL(Database):
         try:
             arrays: list[Any] = [
                 text_array(values) if type_ in _WRITTEN_AS_TEXT else plain_array(values)
-                for values, type_ in zip(columns, NEW_COLUMNS.values(), strict=True)
+                for values, type_ in zip(columns, _TYPES, strict=True)
             ]
         except ValueError as error:
             raise DataError(str(error)) from error
@@ -402,7 +390,7 @@ class PostgreSQL(Database):
 
     @cached_property
     def _insert_many_sql(self) -> str:
-        arrays = ", ".join(f"%s::{type_}[]" for type_ in NEW_COLUMNS.values())
+        arrays = ", ".join(f"%s::{type_}[]" for type_ in _TYPES)
         columns = ", ".join(NEW_COLUMNS)
         return _INSERT_MANY.format(
             table=self.table,

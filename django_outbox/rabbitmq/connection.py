@@ -252,8 +252,8 @@ def _address(connection: Any) -> str:
 
 
 # The socket's stream, between pika's connection and pika's transport (plain or TLS). pika makes a system call
-# for every frame, three for a small message: docs/decisions/rabbitmq.md. And it gives up the
-# connection over a header that it does not understand: docs/decisions/rabbitmq.md.
+# for every frame, three for a small message, and gives up the connection over a header that it does not
+# understand: docs/decisions/rabbitmq.md.
 
 #: pika's transport copies the rest of a piece after each partial send: pieces must stay small.
 _PIECE_BYTES: Final = 64 * 1024
