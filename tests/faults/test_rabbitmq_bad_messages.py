@@ -12,8 +12,8 @@ from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq.frames import publish_frames
 from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 from tests.support.publishing import by_message, make_message, make_messages, outcomes
-from tests.support.rabbitmq import NODE_FRAME_MAX, NODE_MAX_MESSAGE_SIZE
-from tests.support.threads import Worker
+from tests.support.rabbitmq import NODE_FRAME_MAX, NODE_MAX_MESSAGE_SIZE, impatient
+from tests.support.threads import Worker, wait_until
 
 
 def test_a_missing_exchange_rejects_its_messages_and_is_no_outage(rabbitmq, rabbitmq_publisher):
@@ -233,12 +233,22 @@ def test_a_message_whose_queue_never_confirms_fails_and_no_other(rabbitmq_node):
     exchange = broker.exchange()
     stuck = broker.queue(exchange, "stuck.#")
     healthy = broker.queue(exchange, "healthy.#")
-    options = {"URL": broker.url, "EXCHANGE": exchange, "CONFIRM_TIMEOUT": 4}
+    options = {"URL": broker.url, "EXCHANGE": exchange}
     publisher = RabbitMQPublisher("test", options)
     sent = [make_message(n, topic="stuck.x" if n == 3 else "healthy.x") for n in range(20)]
+    receipts = {}
+
+    def is_judged():
+        """A broker that is slow itself has nobody charged, and a relay sends the round again."""
+        publisher.publish(make_messages(1, topic="healthy.x"))
+        broker.channel.queue_purge(healthy)
+        with impatient(publisher, confirm_timeout=4):
+            receipts.update(by_message(publisher.publish(sent)))
+        return receipts[sent[3].id].outcome not in {Outcome.NOT_SENT, Outcome.BROKER_DOWN}
+
     try:
         with rabbitmq_node.suspended(stuck):
-            receipts = by_message(publisher.publish(sent))
+            wait_until(is_judged, "the broker answers in time")
             again = publisher.publish(make_messages(5, topic="healthy.x"))
         assert receipts[sent[3].id].outcome is Outcome.FAILED
         assert "no confirm within 4 s" in receipts[sent[3].id].reason

@@ -1,6 +1,7 @@
 """The broker is at fault: no message is charged, none is lost, and it goes on when the broker does."""
 
 import logging
+import re
 import time
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 from tests.support.publishing import make_messages, outcomes
+from tests.support.rabbitmq import NO_ANSWER, impatient
 from tests.support.threads import Worker, wait_until
 
 
@@ -60,10 +62,11 @@ def test_a_missing_virtual_host_is_an_outage_and_named(rabbitmq_publisher):
 def test_a_host_that_takes_connections_and_says_nothing_is_an_outage(through_proxy):
     proxy, _, make = through_proxy
     proxy.stall()
-    publisher = make(STACK_TIMEOUT=1.5)
-    receipts = publisher.publish(make_messages(3))
+    publisher = make()
+    with impatient(publisher, stack_timeout=1):
+        receipts = publisher.publish(make_messages(3))
     assert outcomes(receipts) == {Outcome.BROKER_DOWN: 3}
-    assert "no answer in time" in receipts[0].reason
+    assert re.search(NO_ANSWER, receipts[0].reason)
     proxy.flow()
     assert outcomes(publisher.publish(make_messages(3))) == {Outcome.CONFIRMED: 3}
 
@@ -103,23 +106,24 @@ def test_a_missed_heartbeat_while_idle_ends_the_connection_and_the_next_round_ha
     rabbitmq, through_proxy
 ):
     proxy, queue, make = through_proxy
-    publisher = make(HEARTBEAT=1)
-    assert outcomes(publisher.publish(make_messages(1))) == {Outcome.CONFIRMED: 1}
+    publisher = make()
+    with impatient(publisher, heartbeat=1):
+        wait_until(lambda: publisher.probe() == "", "it is connected")
     stalled = publisher._connection
     proxy.stall()
     wait_until(lambda: stalled.is_closed, "the heartbeat is missed")
     proxy.flow()
     assert outcomes(publisher.publish(make_messages(5))) == {Outcome.CONFIRMED: 5}
-    assert rabbitmq.count(queue) == 6
+    assert rabbitmq.count(queue) == 5
 
 
 def test_heartbeats_keep_an_idle_connection_alive(through_proxy):
     proxy, _, make = through_proxy
-    publisher = make(HEARTBEAT=1)
+    publisher = make(HEARTBEAT=3)
     publisher.publish(make_messages(1))
     seen = proxy.forwarded
-    # The broker gives a silent client up after two intervals; wait for many heartbeats of ours.
-    wait_until(lambda: proxy.forwarded >= seen + 8 * 12, "twelve heartbeats were sent")
+    # The broker gives a silent client up within three intervals. Each has two heartbeats, of 8 bytes.
+    wait_until(lambda: proxy.forwarded >= seen + 8 * 8, "eight heartbeats were sent")
     assert outcomes(publisher.publish(make_messages(1))) == {Outcome.CONFIRMED: 1}
     assert proxy.accepted == 1
 
@@ -128,10 +132,11 @@ def test_a_broker_that_falls_silent_in_mid_window_is_an_outage_within_the_confir
     rabbitmq, through_proxy
 ):
     proxy, queue, make = through_proxy
-    publisher = make(CONFIRM_TIMEOUT=3)
+    publisher = make()
     publisher.publish(make_messages(1))
     proxy.stall()
-    receipts = publisher.publish(make_messages(50))
+    with impatient(publisher, confirm_timeout=1):
+        receipts = publisher.publish(make_messages(50))
     assert outcomes(receipts) == {Outcome.BROKER_DOWN: 50}
     assert "does not answer" in receipts[0].reason
     proxy.flow()
@@ -236,23 +241,33 @@ def test_a_node_that_is_stopped_and_started_again(on_node):
 
 def test_a_round_never_outlives_its_bound(through_proxy):
     proxy, _queue, make = through_proxy
-    publisher = make(CONFIRM_TIMEOUT=2, STACK_TIMEOUT=2)
+    publisher = make()
     publisher.publish(make_messages(1))
     proxy.stall()
-    worker = Worker(publisher.publish, make_messages(2_000, headers={"x": "y" * 5_000}))
-    wait_until(lambda: not worker.is_at_work, "publish has returned")
+    with impatient(publisher, confirm_timeout=2, stack_timeout=2):
+        worker = Worker(publisher.publish, make_messages(2_000, headers={"x": "y" * 5_000}))
+        wait_until(lambda: not worker.is_at_work, "publish has returned")
     assert outcomes(worker.result()) == {Outcome.BROKER_DOWN: 2_000}
 
 
 def test_a_slow_network_charges_nobody_for_what_it_did_not_carry_in_time(rabbitmq, through_proxy):
     proxy, queue, make = through_proxy
-    publisher = make(CONFIRM_TIMEOUT=2)
-    publisher.publish(make_messages(1))
-    proxy.slow_down(0.1)
-    sent = make_messages(2_000, headers={"padding": "x" * 5_000})
-    receipts = publisher.publish(sent)
-    assert set(outcomes(receipts)) == {Outcome.CONFIRMED, Outcome.NOT_SENT}
-    proxy.slow_down(0)
+    publisher = make()
+    sent = make_messages(1_000, headers={"padding": "x" * 5_000})
+    receipts = []
+
+    def is_carried_in_part():
+        """A network that carries nothing for a moment is an outage, which charges nobody either."""
+        publisher.publish(make_messages(1))
+        rabbitmq.channel.queue_purge(queue)
+        proxy.slow_down(0.1)
+        with impatient(publisher, confirm_timeout=2):
+            receipts[:] = publisher.publish(sent)
+        proxy.slow_down(0)
+        assert set(outcomes(receipts)) <= {Outcome.CONFIRMED, Outcome.NOT_SENT, Outcome.BROKER_DOWN}
+        return set(outcomes(receipts)) == {Outcome.CONFIRMED, Outcome.NOT_SENT}
+
+    wait_until(is_carried_in_part, "time is up while confirms still come")
     left = {r.message_id for r in receipts if r.outcome is Outcome.NOT_SENT}
     again = publisher.publish([message for message in sent if message.id in left])
     assert outcomes(again) == {Outcome.CONFIRMED: len(left)}

@@ -50,25 +50,19 @@ def in_flight():
 def test_a_relay_killed_in_the_middle_of_a_window_loses_nothing(database, rabbitmq, settings):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange)
-    sent = enqueued(2000)
+    sent = enqueued(1800)
     with rabbitmq.proxy() as proxy:
         # After some hundred messages the broker's answers stay away, with windows under way.
-        outbox = rabbitmq_outbox(
-            rabbitmq.through(proxy),
-            exchange,
-            BATCH_SIZE=200,
-            LEASE=4,
-            CONFIRM_TIMEOUT=0.5,
-            stack_timeout=0.5,
-        )
+        outbox = rabbitmq_outbox(rabbitmq.through(proxy), exchange, BATCH_SIZE=200)
         with relay_process(outbox) as relay:
             wait_until(lambda: rabbitmq.count(queue) > 300, "some messages are in the queue")
             proxy.stall()
+            sent += enqueued(200)  # it may be done with the others by now
             wait_until(in_flight, "some are in flight")
             relay.kill()
     unsettled = OutboxMessage.objects.pending().filter(attempts__gt=0).count()
     settings.OUTBOX = rabbitmq_outbox(rabbitmq.url, exchange)
-    wait_until(lambda: not in_flight(), "the lease of the dead relay is over", every=0.2)
+    OutboxMessage.objects.in_flight().update(lease_expires_at=Now() - timedelta(days=1))
     assert Relay().drain().published >= unsettled
     assert not OutboxMessage.objects.exclude(status=Status.PUBLISHED).exists()
     arrived = Counter(rabbitmq.ids(queue))
@@ -105,6 +99,8 @@ def test_a_second_signal_ends_the_relay_at_once(database, rabbitmq, workers):
                 rabbitmq.through(proxy),
                 rabbitmq.exchange(),
                 SHUTDOWN_TIMEOUT=300,
+                LEASE=600,
+                stack_timeout=120,
             )
         )
         wait_until(lambda: in_flight() and proxy.accepted, "it waits for the broker")

@@ -2,19 +2,23 @@
 
 import logging
 import tracemalloc
+from math import inf
 
 import pytest
 from django.db import connection, transaction
 
 from django_outbox import enqueue
+from django_outbox.batches import Batch
 from django_outbox.models import OutboxMessage
 from django_outbox.producer import Event, enqueue_many
+from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from django_outbox.relay.settle import Totals
 from django_outbox.testing import ScriptedPublisher
 from tests.support.aliases import set_up
 from tests.support.outages import database_away
+from tests.support.rabbitmq import impatient
 from tests.support.relay_children import rabbitmq_outbox
 from tests.support.threads import Worker, wait_until
 
@@ -60,14 +64,7 @@ def test_a_broker_that_goes_and_comes_back_costs_no_attempt(
     queue = rabbitmq.queue(exchange)
     with rabbitmq.proxy() as proxy:
         settings.OUTBOX = rabbitmq_outbox(
-            rabbitmq.through(proxy),
-            exchange,
-            BATCH_SIZE=100,
-            BREAKER_CAP=0.5,
-            LEASE=10,
-            CONFIRM_TIMEOUT=2,
-            stack_timeout=2,
-            confirm_timeout=2,
+            rabbitmq.through(proxy), exchange, BATCH_SIZE=100, BREAKER_CAP=0.5
         )
         rows = enqueued(300)
         running(Relay())
@@ -77,8 +74,9 @@ def test_a_broker_that_goes_and_comes_back_costs_no_attempt(
             rows += enqueued(1000)
         else:
             getattr(proxy, trouble)()
-            rows += enqueued(1000)
-            wait_until(lambda: breaker_lines(caplog) == ["down"], "the breaker opens")
+            with impatient(publisher_for("default"), confirm_timeout=1, stack_timeout=1):
+                rows += enqueued(1000)
+                wait_until(lambda: breaker_lines(caplog) == ["down"], "the breaker opens")
             wait_until(
                 lambda: not OutboxMessage.objects.exclude(lease_token=None).exists(),
                 "what was claimed is released",
@@ -172,7 +170,10 @@ class AwayWhileSettled(ScriptedPublisher):
 
 
 @pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
-def test_a_settle_is_given_up_when_the_lease_is_over(database, outbox_settings, caplog):
+def test_a_settle_is_given_up_when_the_lease_is_over(
+    database, outbox_settings, caplog, monkeypatch
+):
+    monkeypatch.setattr(Batch, "half_time", inf)  # it is sent, however long the claim took
     outbox_settings(LEASE=1, CONFIRM_TIMEOUT=0.5)
     enqueued(3)
     away = database_away()
@@ -248,8 +249,9 @@ def test_a_database_that_gives_statements_up_is_waited_for(database, running, ca
     publisher = ScriptedPublisher()
     with set_up(OPTIONS={"options": "-c statement_timeout=50ms"}):
         with transaction.atomic():
-            enqueue("invoice.issued", {"n": 1})
             with connection.cursor() as cursor:
+                cursor.execute("SET LOCAL statement_timeout = 0")
+                enqueue("invoice.issued", {"n": 1})
                 cursor.execute("LOCK TABLE django_outbox_outboxmessage IN EXCLUSIVE MODE")
             running(Relay(publisher_for=lambda alias: publisher))
             wait_until(lambda: "does not let the relay work" in caplog.text, "a claim was given up")

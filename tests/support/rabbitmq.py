@@ -14,7 +14,7 @@ import tempfile
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -173,6 +173,25 @@ def rabbitmq_publisher(rabbitmq: Broker) -> Iterator[Callable[..., RabbitMQPubli
     yield of
     for publisher in made:
         publisher.close()
+
+
+@contextmanager
+def impatient(publisher: Any, confirm_timeout: float = 0, **connection: Any) -> Iterator[None]:
+    """Short time-outs for the step that has to run into them: what has to succeed keeps the usual ones."""
+    usual = publisher._options
+    publisher._options = replace(
+        usual,
+        confirm_timeout=confirm_timeout or usual.confirm_timeout,
+        connection=replace(usual.connection, **connection),
+    )
+    try:
+        yield
+    finally:
+        publisher._options = usual
+
+
+#: Two timers end a connection that is not answered. For a process that was held up both are due.
+NO_ANSWER = "(no answer in time|no connection within)"
 
 
 def rabbitmqctl(*arguments: str) -> bool:
