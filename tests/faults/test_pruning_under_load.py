@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -11,6 +12,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from django_outbox import enqueue
+from django_outbox.conf import outbox_settings as settings_in_force
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.prune import Pruned, prune
@@ -70,7 +72,12 @@ def run(
     before = deadlocks(database)
     caplog.set_level(logging.WARNING, logger="django_outbox")
     publisher, stop, over = ScriptedPublisher(), Stop(), threading.Event()
-    relays = [Worker(Relay(publisher_for=lambda alias: publisher).run, stop) for _ in range(RELAYS)]
+    # Settings allow no lease longer than the retention, and a busy machine outlasts so short a one.
+    patient = replace(settings_in_force(), lease=timedelta(minutes=1))
+    relays = [
+        Worker(Relay(settings=patient, publisher_for=lambda alias: publisher).run, stop)
+        for _ in range(RELAYS)
+    ]
     pruners = [Worker(prune_until, over) for _ in range(PRUNERS)]
     try:
         written = [

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -15,10 +15,9 @@ from kombu import Exchange, Queue
 
 from django_outbox import Event, enqueue_many, tasks
 from django_outbox.databases import Database, database_for
-from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.publishers import locmem
-from django_outbox.publishers.base import Receipt
+from django_outbox.relay import loop
 from tests.conftest import EVERY_DATABASE
 from tests.support.plants import Plant, plant
 from tests.support.threads import elsewhere, wait_until
@@ -26,16 +25,7 @@ from tests.support.workers import Workers, workers
 
 __all__ = ["plant", "workers"]
 
-MAX_SECONDS = 0.2
 on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
-
-
-class SlowPublisher(locmem.LocMemPublisher):
-    """Takes longer for its first round than the task may take."""
-
-    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        time.sleep(2 * MAX_SECONDS)
-        return super().publish(messages)
 
 
 def enqueue_some(count: int) -> set[str]:
@@ -72,19 +62,18 @@ def test_beats_relays_may_overlap_and_every_message_is_published_once(
 
 @on_every_database
 def test_a_relay_claims_nothing_more_when_its_time_is_up_and_holds_no_lease(
-    database: Database, outbox_settings: Callable[..., None]
+    database: Database, outbox_settings: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    outbox_settings(PUBLISHERS={"default": {"BACKEND": f"{__name__}.SlowPublisher"}}, BATCH_SIZE=1)
+    outbox_settings(BATCH_SIZE=1)
     locmem.outbox.clear()
     enqueue_some(8)
-    done = tasks.relay(max_seconds=MAX_SECONDS)
+    with monkeypatch.context() as patched:  # one message takes longer than the task may
+        patched.setattr(loop, "monotonic", lambda: time.monotonic() + 31 * bool(locmem.outbox))
+        done = tasks.relay(max_seconds=30)
     assert 1 <= done["published"] == len(locmem.outbox) < 8
     left = OutboxMessage.objects.filter(status=Status.PENDING)
     assert left.count() == 8 - done["published"]
     assert not left.exclude(lease_token=None).exists()
-    outbox_settings(
-        PUBLISHERS={"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}}
-    )
     tasks.relay()
     assert published() == len({message.id for message in locmem.outbox}) == len(locmem.outbox) == 8
 

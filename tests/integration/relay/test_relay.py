@@ -5,6 +5,7 @@ import threading
 import time
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.db import connection, transaction
@@ -56,6 +57,14 @@ def sent(publisher):
 
 def always(outcome):
     return ScriptedPublisher(lambda message: outcome)
+
+
+@pytest.fixture
+def let_pass(monkeypatch):
+    """Puts the clock of batches in flight forward by so many seconds."""
+    passed = []
+    monkeypatch.setattr(publish, "monotonic", lambda: time.monotonic() + sum(passed))
+    return passed.append
 
 
 @on_every_database
@@ -251,26 +260,26 @@ def test_a_publish_that_outlives_its_lease_is_never_forced(database, outbox_sett
 
 @on_every_database
 def test_while_a_consumer_takes_long_others_take_what_waits_and_nothing_of_the_rest(
-    database, outbox_settings
+    database, monkeypatch, let_pass
 ):
-    outbox_settings(LEASE=3, CONFIRM_TIMEOUT=1)
+    monkeypatch.setattr(publish, "HEARTBEAT_INTERVAL", 0.05)
     enqueued(2 * publish.INLINE_ROUND + 2)
     other = ScriptedPublisher()
+    unhurried = replace(settings_in_force(), lease=timedelta(hours=1))
+
+    def is_prolonged(row):
+        let_pass(20)
+        return rows().get(pk=row.pk).lease_expires_at > row.lease_expires_at
 
     def outlast_the_lease(message):
         if (
             message.payload["n"] == publish.INLINE_ROUND
         ):  # the round before is done, and not settled
-            first, last = rows().first(), rows().last()
-            wait_until(lambda: not rows().get(pk=last.pk).lease_token, "the last are released")
-            assert relay_to(other).drain() == Totals(claimed=2, published=2)
-            wait_until(
-                lambda: (
-                    rows().get(pk=first.pk).lease_expires_at
-                    > first.lease_expires_at + timedelta(seconds=3)
-                ),
-                "the others' lease is prolonged beyond its first end",
-            )
+            let_pass(31)
+            wait_until(lambda: not rows().last().lease_token, "the last are released")
+            assert relay_to(other, settings=unhurried).drain() == Totals(claimed=2, published=2)
+            for _ in range(3):
+                wait_until(partial(is_prolonged, rows().first()), "the others are kept", every=0.1)
         return Outcome.CONFIRMED
 
     publisher = ScriptedPublisher(outlast_the_lease)
@@ -318,15 +327,14 @@ def test_what_brokers_have_confirmed_is_settled_before_a_consumer_takes_long(
     assert relay.run_once() == Totals(claimed=2, published=2)
 
 
-def test_rows_whose_turn_does_not_come_within_half_of_the_lease_are_released(database):
+def test_rows_whose_turn_does_not_come_within_half_of_the_lease_are_released(database, let_pass):
     enqueued(3, aggregate="a")
-    settings = replace(settings_in_force(), lease=timedelta(seconds=1))
 
     def slow(message):
-        time.sleep(0.6)
+        let_pass(31)
         return Outcome.CONFIRMED
 
-    turn = relay_to(ScriptedPublisher(slow), settings=settings).run_once()
+    turn = relay_to(ScriptedPublisher(slow)).run_once()
     assert turn == Totals(claimed=3, published=1, released=2)
     assert list(rows().values_list("status", "attempts"))[1:] == [("pending", 0)] * 2
 
@@ -549,7 +557,7 @@ class Concurrent(ScriptedPublisher):
             self.at_once += 1
             self.most = max(self.most, self.at_once)
         try:
-            self.both.wait(10)
+            self.both.wait(60)
             return super().publish(messages)
         finally:
             with self.lock:
@@ -600,6 +608,7 @@ def test_a_stop_settles_what_is_under_way_and_leaves_no_lease(database, outbox_s
 
         def publish(self, messages):
             publishing.set()
+            wait_until(lambda: stop.is_set, "the relay is told to stop")
             time.sleep(0.3)
             return super().publish(messages)
 
@@ -675,6 +684,7 @@ def test_a_drain_that_is_stopped_settles_and_leaves_no_lease(database, outbox_se
 def test_where_order_holds_the_rest_back_few_claims_find_nothing(
     database, outbox_settings, monkeypatch
 ):
+    monkeypatch.setattr(loop, "_RECEIPTS_WAIT", 60)  # each wait in vain is followed by a claim
     outbox_settings(BATCH_SIZE=10)
     with transaction.atomic():
         for _ in range(50):
