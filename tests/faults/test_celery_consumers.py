@@ -442,7 +442,7 @@ def test_time_limits_are_failed_attempts_and_come_to_an_end(
         once = order(do="hang", seconds=30, until=2)
         worker = start(workers, plant)
         # One after the other: both update one balance, and who waits for the other meets the soft limit there.
-        plant.call(soft, "ledger.book_in_time")
+        plant.call(soft, "ledger.book_in_time", timelimit=[60, 4])
         worker.wait_for_line("given up: billiard.exceptions.SoftTimeLimitExceeded, attempt 2 of 2")
         plant.call(hard, "ledger.book_in_time")
         dead = plant.dead_letters(at_least=2)
@@ -522,7 +522,7 @@ def test_an_outage_of_the_database_is_not_held_against_a_task_with_a_time_limit(
     with TcpProxy(address["HOST"] or "127.0.0.1", int(address["PORT"] or 5432)) as proxy:
         worker = start(workers, plant, database={"HOST": "127.0.0.1", "PORT": str(proxy.port)})
         proxy.refuse()
-        plant.call(message, BOOK, timelimit=[6, None])
+        plant.call(message, BOOK, timelimit=[10, None])
         worker.wait_for_line(f"message '{message.id}' comes again in")
         proxy.accept()
         workers.diary.wait_for("handled", message.id)

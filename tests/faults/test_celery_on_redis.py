@@ -144,8 +144,8 @@ def test_a_delay_longer_than_the_visibility_timeout_is_waited_in_steps(
     database: Database, redis_url: str, workers: Workers
 ) -> None:
     queue = f"ledger.{uuid4().hex[:8]}"
-    worker = workers.celery({}, redis_url, queue, CHILD_VISIBILITY_TIMEOUT="2")
-    message = received(body=json.dumps({"until": 1, "countdown": 3}))
+    worker = workers.celery({}, redis_url, queue, CHILD_VISIBILITY_TIMEOUT="8")
+    message = received(body=json.dumps({"until": 1, "countdown": 9}))
     send(redis_url, queue, call_of(message, "ledger.own_retry"))
     wait_until(lambda: ProcessedMessage.objects.exists(), "it is processed")
     assert worker.stop() == 0

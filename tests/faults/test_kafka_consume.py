@@ -219,8 +219,8 @@ def test_where_order_need_not_be_kept_a_message_that_fails_waits_aside(
 ) -> None:
     group = Group(kafka, partitions=1, RETRY_DELAYS=[1, 60])
     failing, postponed, good = order(do="raise", until=3), order(do="postpone"), order()
-    start(workers, group)
     group.publish(failing, postponed, good)
+    start(workers, group)
     workers.diary.wait_for("handled", failing.id)
     attempts = [entry["attempt"] for entry in workers.diary.entries("handling", failing.id)]
     assert attempts == [1, 2, 3]

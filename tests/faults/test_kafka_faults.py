@@ -38,10 +38,9 @@ def test_a_dead_letter_that_finds_no_place_waits_and_is_not_lost(
     database: Database, cluster: FaultyCluster, group: Group, workers: Workers
 ) -> None:
     rejected, good = order(1, do="reject"), order(1)
+    group.publish(rejected, good)
+    cluster.fail("produce", TOPIC_REFUSED, TOPIC_REFUSED)
     consumer = start(workers, group)
-    cluster.fail("produce", 0, 0, TOPIC_REFUSED, TOPIC_REFUSED)
-    group.publish(rejected)
-    group.publish(good)
     consumer.wait_for_line("waits in its place: the broker says TOPIC_AUTHORIZATION_FAILED")
     workers.diary.wait_for("handled", good.id)
     [letter] = group.dead_letters()

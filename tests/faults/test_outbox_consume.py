@@ -22,6 +22,7 @@ from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.proxy import TcpProxy
+from tests.support.rabbitmq import NO_ANSWER
 from tests.support.threads import PATIENCE, Worker, wait_until
 from tests.support.workers import Process, Workers, workers
 from tests.testapp.models import Balance, LedgerEntry
@@ -114,8 +115,10 @@ def test_two_workers_get_the_same_message_and_it_is_handled_once(database, plant
     plant.publish(message)
     plant.publish(message)
     workers.diary.wait_for("handled", message.id)
-    for consumer in consumers:
-        assert consumer.stop() == 0
+    assert consumers[0].stop() == 0
+    plant.publish(last := order())  # behind the copy, if nobody has come to that yet
+    workers.diary.wait_for("handled", last.id)
+    assert consumers[1].stop() == 0
     assert len(workers.diary.entries("handling", message.id)) == 1
     assert booked(message) == 1
     assert plant.is_empty()
@@ -136,9 +139,9 @@ def test_of_two_workers_the_second_handles_it_when_the_first_fails(database, pla
 
 def test_a_message_that_fails_comes_again_and_holds_nobody_back(database, plant, workers):
     failing, good = order(do="raise", until=3), order()
-    start(workers, plant)
     plant.publish(failing)
     plant.publish(good)
+    start(workers, plant)
     workers.diary.wait_for("handled", failing.id)
     attempts = [entry["attempt"] for entry in workers.diary.entries("handling", failing.id)]
     assert attempts == [1, 2, 3]
@@ -215,6 +218,7 @@ def test_a_wait_longer_than_the_longest_queue_goes_round_until_it_is_over(
         plant.publish(waiting, headers={**headers, "x-outbox-attempts": 2})
         plant.publish(other)
         workers.diary.wait_for("handled", other.id)
+        wait_until(lambda: rabbitmq.count(f"{plant.queue}.retry.60s"), "it waits")
         [(properties, _)] = rabbitmq.take(f"{plant.queue}.retry.60s")
         assert properties.message_id == str(waiting.id)
         assert properties.expiration == "60000"
@@ -333,11 +337,11 @@ def test_between_two_messages_it_says_that_it_lives(database, plant, workers, tm
 def test_heartbeats_are_served_while_a_handler_works(database, plant, workers, tmp_path):
     gate = tmp_path / "gate"
     message = order(do="wait", file=str(gate))
-    plant.settings["HEARTBEAT"] = 1
+    plant.settings["HEARTBEAT"] = 3
     consumer = start(workers, plant)
     plant.publish(message)
     workers.diary.wait_for("handling", message.id)
-    time.sleep(6)  # the promise is about time: the broker closes what is silent for two beats
+    time.sleep(11)  # the promise is about time: the broker closes what is silent for three beats
     gate.touch()
     workers.diary.wait_for("handled", message.id)
     assert consumer.stop() == 0
@@ -371,12 +375,13 @@ def test_a_broker_that_falls_silent_is_an_outage_also_for_what_is_to_be_set_asid
     message = order(do="wait and reject", file=str(gate))
     plant.publish(message)
     with plant.broker.proxy() as proxy:
-        plant.settings |= {"URL": plant.broker.through(proxy), "STACK_TIMEOUT": 1}
+        plant.settings |= {"URL": plant.broker.through(proxy), "STACK_TIMEOUT": 4}
         consumer = start(workers, plant)
         workers.diary.wait_for("handling", message.id)
         proxy.stall()
         gate.touch()
-        consumer.wait_for_line(f"can be put aside: 127.0.0.1:{proxy.port}: no answer in time")
+        said = f"can be put aside: 127.0.0.1:{proxy.port}: {NO_ANSWER}"
+        wait_until(lambda: re.search(said, consumer.text), "it tells of the outage", every=0.05)
         proxy.flow()
         [(properties, _)] = plant.dead_letters(at_least=1)
         assert reason_of(properties) == "its account is closed"

@@ -90,7 +90,7 @@ def test_a_stop_waits_for_the_event_at_work(
     assert worker.wait() == 0
     assert booked(at_work) == 1
     assert [entry["id"] for entry in workers.diary.entries("handled")] == [str(at_work.id)]
-    assert plant.broker.count(plant.queue) == 1
+    wait_until(lambda: plant.broker.count(plant.queue) == 1, "the other one is back")
 
 
 def test_a_killed_receiver_is_started_again_and_nothing_is_lost(

@@ -22,8 +22,8 @@ def book(self: Any, message: Message) -> None:
     bind=True,
     name="ledger.book_in_time",
     max_attempts=2,
-    soft_time_limit=1,
-    time_limit=2,
+    soft_time_limit=4,
+    time_limit=5,
 )
 def book_in_time(self: Any, message: Message) -> None:
     act(message)

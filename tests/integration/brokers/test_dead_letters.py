@@ -64,6 +64,7 @@ def give_up(plant: Plant, *messages: Message, reason: str = "ValueError", **chan
     """As a consumer leaves them."""
     notes = {"x-outbox-reason": reason, "x-outbox-queue": plant.queue, "x-outbox-attempts": 10}
     notes["x-outbox-dead-at"] = "2026-12-01T08:00:00+00:00"
+    before = plant.broker.count(plant.dead_letter_queue)
     for message in messages:
         properties = pika.BasicProperties(
             headers={"ce-id": str(message.id), "ce-type": message.topic, **notes, **changes},
@@ -73,7 +74,7 @@ def give_up(plant: Plant, *messages: Message, reason: str = "ValueError", **chan
             delivery_mode=2,
         )
         plant.send_to_queue(message.body.encode(), properties, plant.dead_letter_queue)
-    plant.wait_for_dead(len(messages))
+    plant.wait_for_dead(before + len(messages))
 
 
 def ids(letters: list[tuple[Any, bytes]]) -> list[UUID]:
@@ -358,13 +359,13 @@ def test_a_broker_that_goes_away_amid_a_requeue_loses_nothing(plant, outbox_sett
         with pytest.raises(BrokerUnavailable):
             dead_letters().visit(plant.dead_letter_queue, decide)
     outbox_settings(TOPOLOGY=plant.settings)
-    wait_until(
-        lambda: (
-            plant.broker.count(plant.queue) + plant.broker.count(plant.dead_letter_queue) >= 300
-        ),
-        "the broker has all of them back",
-    )
-    there = {*plant.broker.ids(plant.queue), *ids(plant.dead_letters(1))}
+    there: set[UUID] = set()
+
+    def are_all_there() -> bool:
+        there.update(plant.broker.ids(plant.queue), ids(plant.dead_letters()))
+        return len(there) >= len(messages)
+
+    wait_until(are_all_there, "the broker has all of them back")
     assert there == {each.id for each in messages}
 
 

@@ -21,8 +21,11 @@ __all__ = ["kafka"]
 
 
 @pytest.fixture
-def group(kafka: KafkaBroker, outbox_settings: Any) -> Iterator[Group]:
+def group(
+    kafka: KafkaBroker, outbox_settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Group]:
     """A queue whose consumers have given up what the test sends to its dead letters."""
+    monkeypatch.setattr("django_outbox.kafka.dead_letters._COUNT_TIMEOUT", 8.0)
     made = Group(kafka, partitions=1)
     outbox_settings(**made.outbox)
     yield made

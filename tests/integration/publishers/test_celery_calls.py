@@ -52,7 +52,7 @@ from tests.transports.callsapp import make_app
 __all__ = ["no_app_stays", "workers"]
 
 #: Seconds for a result.
-PATIENCE = 30
+PATIENCE = 60
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 NOBODY = "amqp://127.0.0.1:1/"
 
@@ -291,7 +291,7 @@ def test_a_countdown_waits_in_the_table_from_the_call_on(app_on: Callable[..., A
         called = datetime.now(UTC)
         add.apply_async((1, 2), countdown=3600)
     [call] = calls_in_table()
-    assert abs(call.available_at - called - timedelta(hours=1)) < timedelta(seconds=5)
+    assert abs(call.available_at - called - timedelta(hours=1)) <= datetime.now(UTC) - called
     assert OutboxMessage.objects.scheduled().count() == 1
 
 

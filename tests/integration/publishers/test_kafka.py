@@ -169,8 +169,10 @@ def test_an_outage_is_told_as_one_and_the_same_publisher_goes_on_afterwards(
     kafka.proxy.accept()
     last = make_messages(5)
     publish_until_confirmed(publishing, last)
-    arrived = {dict(r.headers())["ce_id"].decode() for r in kafka.records(topic, 8)}
-    assert arrived >= {str(message.id) for message in last}
+    missing, records = {str(message.id) for message in last}, []
+    while missing:  # rounds that were repeated stand before them
+        records = kafka.records(topic, max(8, len(records) + 1))
+        missing -= {dict(record.headers())["ce_id"].decode() for record in records}
 
 
 def test_a_connection_cut_in_mid_round_loses_and_doubles_nothing(
