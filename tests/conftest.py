@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import pytest
 import redis
 from django.apps import apps
@@ -36,6 +37,12 @@ _APPS = {"django_outbox", "django_outbox_encryption", "testapp", "encryptionapp"
 
 #: Whole processes that are started and killed, browsers, and projects that are built from nothing.
 _THOROUGH = {"acceptance", "browser", "deploy", "faults"}
+
+# How long an example takes says more about the machine than about the code.
+hypothesis.settings.register_profile(
+    "patient", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("patient")
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m chooses
@@ -152,6 +159,20 @@ def redis_sockets_are_closed() -> Iterator[None]:
         patched.setattr(
             redis.Connection, "_connect", lambda self: sockets.enter_context(connect(self))
         )
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def pages_take_their_time() -> Iterator[None]:
+    """After two or three seconds they show what they have. Tests of that set a time of their own."""
+    with pytest.MonkeyPatch.context() as patched:
+        for name in (
+            "admin.lists.SECONDS",
+            "admin.messages.SECONDS",
+            "rabbitmq.dead_letters._COUNT_TIMEOUT",
+            "rabbitmq.dead_letters._RETURN_TIMEOUT",
+        ):
+            patched.setattr(f"django_outbox.{name}", 15.0)
         yield
 
 

@@ -13,12 +13,20 @@ from django.conf import settings as django_settings
 from django.contrib.auth.models import Permission, User
 from django.http import HttpRequest, HttpResponse
 from django.test import Client
-from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Page, sync_playwright
+from playwright.sync_api import (
+    Browser,
+    BrowserContext,
+    ConsoleMessage,
+    Page,
+    expect,
+    sync_playwright,
+)
 from pytest_django.live_server_helper import LiveServer
 
 from django_outbox.admin import dashboard
 from tests.integration.admin.conftest import person, person_registered
 from tests.support import services
+from tests.support.threads import PATIENCE
 
 __all__ = ["person", "person_registered"]
 
@@ -52,6 +60,7 @@ def chromium() -> Iterator[Browser]:
     path = services.chromium()
     # Playwright's loop runs in this thread, where tests use the ORM: one after the other, never both.
     os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"] = "true"
+    expect.set_options(timeout=PATIENCE * 1000)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=path, args=ARGUMENTS)
         yield browser
@@ -106,7 +115,7 @@ def sit_down(chromium: Browser, server: LiveServer) -> Iterator[Any]:
         cookie = client.cookies[django_settings.SESSION_COOKIE_NAME]
         context.add_cookies([{"name": cookie.key, "value": cookie.value, "url": server.url}])
         at_work = Somebody(context.new_page(), server.url)
-        at_work.page.set_default_timeout(20_000)
+        at_work.page.set_default_timeout(PATIENCE * 1000)
 
         def hear(message: ConsoleMessage) -> None:
             if message.type in {"error", "warning"} and "favicon" not in message.location["url"]:

@@ -15,6 +15,7 @@ from tests.browser.conftest import LIST
 from tests.integration.admin.conftest import make, one_in_every_state
 from tests.integration.admin.test_dead_letters import letters, plant
 from tests.support.plants import Plant
+from tests.support.threads import wait_until
 
 __all__ = ["letters", "plant"]
 
@@ -85,7 +86,8 @@ def test_a_page_breaks_no_rule_of_axe_and_of_the_policy(
     assert somebody.complaints == []
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
-        page.wait_for_timeout(200)  # the admin fades colours in: axe would look at one in between
+        # The admin fades colours in: axe would look at one in between.
+        wait_until(lambda: page.evaluate("!document.getAnimations().length"), "nothing fades", 0.05)
         found = Axe().run(page, context={"exclude": [[each] for each in DJANGOS]})
         assert found.violations_count == 0, f"{scheme}\n{found.generate_report()}"
 
