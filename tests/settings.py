@@ -52,7 +52,12 @@ if answers(MYSQL_URL):
     pymysql.install_as_MySQLdb()
     DATABASES["mysql"] = {
         **_database(MYSQL_URL),
-        "OPTIONS": {"charset": "utf8mb4", "isolation_level": "read committed"},
+        # With TLS, PyMySQL reads all of the system's certificates for each connection: 0.1 s.
+        "OPTIONS": {
+            "charset": "utf8mb4",
+            "isolation_level": "read committed",
+            "ssl_disabled": True,
+        },
     }
     DATABASES["mysql"]["TEST"]["CHARSET"] = "utf8mb4"
 

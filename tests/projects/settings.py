@@ -29,7 +29,7 @@ def database(name: str, **settings: Any) -> dict[str, Any]:
         return {**made, **settings}
     made = _database(POSTGRESQL_URL if VENDOR == "postgresql" else MYSQL_URL)
     if VENDOR == "mysql":
-        made["OPTIONS"] = {"charset": "utf8mb4"}
+        made["OPTIONS"] = {"charset": "utf8mb4", "ssl_disabled": True}
     return {**made, "TEST": {"NAME": own, "DEPENDENCIES": []}, **settings}
 
 
