@@ -21,6 +21,9 @@ from pydbzengine.engine.jvm import ensure_jvm_started
 
 _SERIALIZED = ("key", "value", "header")
 
+#: It lives for seconds: the optimising compiler would cost more than it gains.
+_JVM = ["-Xmx400m", "-XX:TieredStopAtLevel=1"]
+
 
 def server_properties(text: str) -> dict[str, str]:
     """What the file says, with its references to the environment resolved."""
@@ -113,7 +116,7 @@ class KafkaSink(BasePythonChangeHandler):
 
 
 def run_server(properties: dict[str, str]) -> None:
-    ensure_jvm_started(jvm_opts=["-Xmx400m"])
+    ensure_jvm_started(jvm_opts=_JVM)
     kind = properties["debezium.sink.type"]
     prefix = f"debezium.sink.{kind}."
     options = {n.removeprefix(prefix): v for n, v in properties.items() if n.startswith(prefix)}
@@ -129,7 +132,7 @@ def run_server(properties: dict[str, str]) -> None:
 
 def run_connect(connector: dict[str, Any], servers: str) -> None:
     """A worker of Kafka Connect, without its HTTP interface, which lacks a library here."""
-    ensure_jvm_started(jvm_opts=["-Xmx400m"])
+    ensure_jvm_started(jvm_opts=_JVM)
     runtime = "org.apache.kafka.connect.runtime"
     settings = _java_map(
         {
