@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import gc
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from django_outbox import observers
 from django_outbox.databases import Database, database_for
 from django_outbox.publishers import locmem
 from tests.support import services
+from tests.support.children import python_path
 from tests.support.mongodb import mongodb
 from tests.support.rabbitmq import rabbitmq, rabbitmq_node, rabbitmq_publisher, rabbitmq_vhost
 
@@ -43,6 +45,18 @@ hypothesis.settings.register_profile(
     "patient", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("patient")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and tests stay to the end: the garbage collector need not go through them again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m chooses
@@ -173,6 +187,15 @@ def pages_take_their_time() -> Iterator[None]:
             "rabbitmq.dead_letters._RETURN_TIMEOUT",
         ):
             patched.setattr(f"django_outbox.{name}", 15.0)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def children_start_quickly() -> Iterator[None]:
+    """Tests start hundreds of Pythons, and Erlang machines, whose idle threads spin unless told."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setenv("PYTHONPATH", python_path(Path(__file__).parent / "support" / "startup"))
+        patched.setenv("RABBITMQ_CTL_ERL_ARGS", "+S 1 +sbwt none +sbwtdcpu none +sbwtdio none")
         yield
 
 

@@ -69,6 +69,9 @@ DATABASES["default"] = {
     "TEST": {"MIRROR": TEST_DEFAULT_DATABASE},
 }
 
+# Its backend is slow to import: a child on another database does without.
+_MAY_USE_MONGODB = "mongodb" in os.environ.get("CHILD_DATABASE", "mongodb")
+
 INSTALLED_APPS = [
     "django.contrib.admin",
     "django.contrib.auth",
@@ -78,7 +81,11 @@ INSTALLED_APPS = [
     "django.contrib.staticfiles",
     "django_outbox",
     "django_outbox.encryption",
-    *(["django_outbox.mongodb"] if find_spec("django_mongodb_backend") else []),
+    *(
+        ["django_outbox.mongodb"]
+        if _MAY_USE_MONGODB and find_spec("django_mongodb_backend")
+        else []
+    ),
     "tests.testapp",
     "tests.encryptionapp",
 ]

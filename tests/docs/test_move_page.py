@@ -11,6 +11,7 @@ import psycopg
 import pytest
 from pika.exceptions import ChannelClosedByBroker
 
+from tests.support.children import python_path
 from tests.support.pages import Reader, section
 from tests.support.pypi import DJANGO_CELERY_OUTBOX, pypi_packages
 from tests.support.rabbitmq import Broker, Node
@@ -120,7 +121,7 @@ def test_calls_of_tasks_that_wait_in_django_celery_outbox_arrive_once(
             "BROKER_URL": rabbitmq.url,
             "QUEUE": queue,
             "DD_DOGSTATSD_DISABLE": "true",
-            "PYTHONPATH": str(pypi_packages(*DJANGO_CELERY_OUTBOX)),
+            "PYTHONPATH": python_path(pypi_packages(*DJANGO_CELERY_OUTBOX)),
         },
     )
     reader.do(PROJECT + CALLS + CALL % (1, 2))
@@ -197,7 +198,7 @@ def test_events_that_wait_in_django_outbox_pattern_are_taken_over_and_reach_its_
             "DATABASE_URL": database_url,
             "BROKER_URL": rabbitmq_node.broker.url,
             "STOMP_PORT": str(rabbitmq_node.stomp_port),
-            "PYTHONPATH": str(pypi_packages(*DJANGO_OUTBOX_PATTERN)),
+            "PYTHONPATH": python_path(pypi_packages(*DJANGO_OUTBOX_PATTERN)),
         },
     )
     reader.do(PROJECT + EVENTS + ORDER % "A-1" + ORDER % "A-2")

@@ -21,6 +21,11 @@ Say: TypeAlias = Callable[[str], None]
 PATIENCE = 60
 
 
+def python_path(*folders: object) -> str:
+    """``PYTHONPATH`` with these before what it has."""
+    return os.pathsep.join(filter(None, [*map(str, folders), os.environ.get("PYTHONPATH")]))
+
+
 class Child:
     """A running child. Use it in a ``with``: it is killed at the end if it still lives."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from contextlib import suppress
 from functools import lru_cache
@@ -26,7 +27,8 @@ def pypi_packages(*requirements: str) -> Path:
     if not folder.exists():
         _HOME.mkdir(exist_ok=True)
         made = Path(tempfile.mkdtemp(dir=_HOME))
-        command = [uv, "pip", "install", "--no-deps", "--target", str(made), *requirements]
+        command = [uv, "pip", "install", "--no-deps", "--compile-bytecode"]
+        command += ["--python", sys.executable, "--target", str(made), *requirements]
         done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
         if done.returncode != 0:
             do_without(f"uv could not install {requirements[0]}: {done.stderr.strip()[-300:]}")

@@ -256,6 +256,8 @@ class Node:
             "RABBITMQ_MNESIA_BASE": str(base / "data"),
             "RABBITMQ_LOG_BASE": str(base / "log"),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(base / "enabled_plugins"),
+            # Bound to a processor, a scheduler waits for that one while the other is free.
+            "RABBITMQ_SCHEDULER_BIND_TYPE": "u",
             "RABBITMQ_PID_FILE": str(base / "pid"),
         }
 

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit, urlunsplit
 from django.db import connections
 
 from tests.support import services
+from tests.support.children import python_path
 
 _URLS = {"postgresql": services.POSTGRESQL_URL, "mysql": services.MYSQL_URL}
 
@@ -67,7 +68,7 @@ class SmallProject:
             "DJANGO_SETTINGS_MODULE": "settings",
             "DATABASE_URL": database_url,
             "APPS": ",".join(["django_outbox.encryption", *apps]),
-            "PYTHONPATH": os.pathsep.join([str(directory), str(Path(__file__).parents[2])]),
+            "PYTHONPATH": python_path(directory, Path(__file__).parents[2]),
             # Two files of one size written within a second would share a cached bytecode.
             "PYTHONDONTWRITEBYTECODE": "1",
         }

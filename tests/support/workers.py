@@ -19,6 +19,7 @@ from uuid import UUID
 import pytest
 from django.db import connections
 
+from tests.support.children import python_path
 from tests.support.threads import PATIENCE, wait_until
 
 _ROOT = Path(__file__).parents[2]
@@ -188,7 +189,7 @@ class Workers:
                 "CHILD_OUTBOX": json.dumps(outbox),
                 "CHILD_DIARY": str(self.diary.path),
                 "PYTHONUNBUFFERED": "1",
-                "PYTHONPATH": str(_ROOT),
+                "PYTHONPATH": python_path(_ROOT),
                 "C_FORCE_ROOT": "1",
                 **environment,
             },
