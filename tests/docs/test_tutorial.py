@@ -10,7 +10,7 @@ from tests.support.pages import Reader
 from tests.support.rabbitmq import Broker
 
 #: Each test builds a project from nothing.
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 
 def test_the_tutorial_works_as_it_is_written(tmp_path: Path) -> None:

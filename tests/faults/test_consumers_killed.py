@@ -118,6 +118,7 @@ def test_workers_killed_at_random_count_every_message_once(database):
         ):
             for child in (one, other):
                 child.wait_to_hear("started")
+            wait_until(ProcessedMessage.objects.exists, "they have got somewhere")
             time.sleep(rng.uniform(0, 0.15))  # anywhere in the work
     consumer = Consumer(name="ledger", handler=children.add)
     happened = [process_once(consumer, received(id=UUID(each))) for each in ids]
