@@ -7,7 +7,7 @@ from typing import Any
 from uuid import UUID
 
 from django.core.serializers.json import DjangoJSONEncoder
-from django.db import models, router
+from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, Expression, Q
 from django.db.models.sql.compiler import SQLCompiler
@@ -18,15 +18,6 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField, ExactJSONField, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
-from django_outbox.databases.leases import (
-    LEASE_FIELDS,
-    AttemptsField,
-    InLeaseTable,
-    LeasedByField,
-    LeaseEndField,
-    LeaseTokenField,
-    NotInLeaseTable,
-)
 from django_outbox.routing import Kind
 
 __all__ = [
@@ -90,10 +81,6 @@ class Status(models.TextChoices):
     DISCARDED = "discarded", _("discarded")
 
 
-#: What the index of busy rows holds. On PostgreSQL first attempts in flight are not among them.
-TRIED_IN_ROW = Q(status=Status.PENDING, attempts__stored__gt=0)
-
-
 class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
     """Rows by what they are now, by the database's clock."""
 
@@ -115,20 +102,20 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
     def ready(self) -> OutboxMessageQuerySet:
         """Due, and never tried."""
-        return self.pending().relayed().untried().filter(available_at__lte=DatabaseNow())
+        return self.due().filter(attempts=0)
 
     def scheduled(self) -> OutboxMessageQuerySet:
         """Pending, for relays, and never tried, its time still to come."""
-        return self.pending().relayed().untried().filter(available_at__gt=DatabaseNow())
+        return self.pending().relayed().filter(attempts=0, available_at__gt=DatabaseNow())
 
     def retrying(self) -> OutboxMessageQuerySet:
         """Pending, for relays, and tried before, under no live lease: backing off, or due again."""
-        return self.tried().relayed().not_leased()
+        return self.pending().relayed().not_leased().filter(attempts__gt=0)
 
     def in_flight(self) -> OutboxMessageQuerySet:
         """Under a live lease: a relay is publishing it, or whoever takes rows of its kind has it."""
         # A claim counts its attempt: said once more, it leads to the index of the few busy rows.
-        return self.tried().filter(lease_expires_at__gt=DatabaseNow())
+        return self.pending().filter(attempts__gt=0, lease_expires_at__gt=DatabaseNow())
 
     def blocked(self) -> OutboxMessageQuerySet:
         """Pending, due or not, and held back by another message of its aggregate.
@@ -142,16 +129,7 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
     def not_leased(self) -> OutboxMessageQuerySet:
         """Under no live lease: no relay has it in hand."""
-        in_row = Q(lease_expires_at__stored=None) | Q(lease_expires_at__stored__lte=DatabaseNow())
-        return self.filter(in_row, NotInLeaseTable(only_live=True))
-
-    def tried(self) -> OutboxMessageQuerySet:
-        """Pending, and claimed at least once."""
-        return self.filter(TRIED_IN_ROW | Q(InLeaseTable()))
-
-    def untried(self) -> OutboxMessageQuerySet:
-        """Never claimed, or released since."""
-        return self.filter(Q(attempts__stored=0), NotInLeaseTable())
+        return self.filter(Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow()))
 
     def published(self) -> OutboxMessageQuerySet:
         """Taken over by the broker."""
@@ -164,16 +142,6 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
     def discarded(self) -> OutboxMessageQuerySet:
         """Set aside by a person."""
         return self.filter(status=Status.DISCARDED)
-
-    def update(self, **kwargs: Any) -> int:
-        if not LEASE_FIELDS.isdisjoint(kwargs):
-            self._write_back_leases()
-        return super().update(**kwargs)
-
-    def _write_back_leases(self) -> None:
-        self._for_write = True
-        if row_ids := list(self.filter(InLeaseTable()).order_by().values_list("id", flat=True)):
-            database_for(self.db).write_back_leases(row_ids)
 
 
 class OutboxMessage(models.Model):
@@ -203,10 +171,12 @@ class OutboxMessage(models.Model):
         db_default=Status.PENDING,
     )
     available_at = models.DateTimeField(_("due at"), db_default=DatabaseNow())
-    attempts = AttemptsField(_("attempts"), default=0, db_default=0)
-    lease_token = LeaseTokenField(_("lease token"), null=True, blank=True, editable=False)
-    lease_expires_at = LeaseEndField(_("lease ends at"), null=True, blank=True, editable=False)
-    leased_by = LeasedByField(_("leased by"), max_length=100, blank=True, db_default="")
+    attempts = models.PositiveSmallIntegerField(_("attempts"), default=0, db_default=0)
+    lease_token = models.UUIDField(_("lease token"), null=True, blank=True, editable=False)
+    lease_expires_at = models.DateTimeField(
+        _("lease ends at"), null=True, blank=True, editable=False
+    )
+    leased_by = models.CharField(_("leased by"), max_length=100, blank=True, db_default="")
     published_at = models.DateTimeField(_("published at"), null=True, blank=True)
     last_error = models.TextField(_("last error"), blank=True, default="", db_default="")
     # Of the first attempt that found it so since it was enqueued or requeued. Nobody clears it: what it
@@ -325,28 +295,6 @@ class OutboxMessage(models.Model):
 
     def __str__(self) -> str:
         return f"{self.topic} {self.message_id}"
-
-    def save(self, *args: Any, **kwargs: Any) -> None:
-        if not self._state.adding:
-            alias = kwargs.get("using") or router.db_for_write(type(self), instance=self)
-            database_for(alias).write_back_leases([self.pk])
-        super().save(*args, **kwargs)
-
-
-class MessageLease(models.Model):
-    """The lease of a message's first attempt, on PostgreSQL (databases/leases.py). Its id is the message's."""
-
-    id = models.BigIntegerField(primary_key=True)
-    lease_token = models.UUIDField()
-    lease_expires_at = models.DateTimeField()
-    leased_by = models.CharField(max_length=100)
-
-    class Meta:
-        required_db_features = DATABASE_FEATURES
-        default_permissions = ()
-
-    def __str__(self) -> str:
-        return f"{self.pk} {self.leased_by}"
 
 
 class CapturedMessage(models.Model):

@@ -228,7 +228,6 @@ class Database(ABC):
     vendor: ClassVar[str]
     supports_notify: ClassVar[bool] = False
     supports_due_since: ClassVar[bool] = False
-    uses_lease_table: ClassVar[bool] = False
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
@@ -355,19 +354,6 @@ class Database(ABC):
 
     def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:
         """Settle in a transaction of its own; returns the ids of the rows whose lease still held."""
-        statements = self._settle_statements(token, settled, delete_published)
-        written: set[int] = set()
-        with self._transaction_for(len(statements)) as cursor:
-            for statement in statements:
-                cursor.execute(*statement)
-                written.update(
-                    row_id for (row_id,) in (cursor.fetchall() if cursor.description else ())
-                )
-        return written
-
-    def _settle_statements(
-        self, token: UUID, settled: Settled, delete_published: bool
-    ) -> list[Fragment]:
         statements = []
         if settled.published:
             sql = _DELETE if delete_published else _SET
@@ -378,10 +364,12 @@ class Database(ABC):
             statements.append((_SET, EXPIRED, (json.dumps(settled.expired), token.hex)))
         if settled.failed:
             statements.append((_SET_FAILED, FAILED, (token.hex, json.dumps(settled.failed))))
-        return [(self._settling(sql, changes), params) for sql, changes, params in statements]
-
-    def write_back_leases(self, row_ids: Sequence[int]) -> None:  # noqa: B027 - most have no lease table
-        """Move the leases of these rows from the lease table into their own columns (leases.py)."""
+        written: set[int] = set()
+        with self._transaction_for(len(statements)) as cursor:
+            for sql, changes, params in statements:
+                cursor.execute(self._settling(sql, changes), params)
+                written.update(row_id for (row_id,) in cursor.fetchall())
+        return written
 
     def _settling(self, sql: str, changes: str) -> str:
         """The statement in this database's words."""
@@ -478,11 +466,9 @@ class Database(ABC):
             row = cursor.fetchone()
         return None if row is None else float(row[0])
 
-    def _claiming(
-        self, sql: str, limits: Limits, dialect: Dialect | None = None, **words: object
-    ) -> Fragment:
+    def _claiming(self, sql: str, limits: Limits, **words: object) -> Fragment:
         """The statement for the rows that the limits allow, and its parameters up to there."""
-        dialect = dialect or self.dialect
+        dialect = self.dialect
         free = claimable(dialect, self.table, limits)
         (with_busy, busy_params), (condition, free_params) = free.with_busy, free.condition
         if self.supports_due_since and limits.due_since is not None:

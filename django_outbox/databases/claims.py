@@ -26,7 +26,6 @@ from django_outbox.batches import (
 )
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware
-from django_outbox.databases.leases import LEASED_MESSAGES
 from django_outbox.messages import Message
 from django_outbox.routing import TopicSelection, pattern_regex
 
@@ -63,8 +62,6 @@ class Dialect:
     """Whether the id is in a JSON list, the only parameter."""
     failed: str = ""
     """A SELECT of the fields of ``Failed`` and of ``token``; the parameters are that and a JSON list of rows."""
-    leased: str = ""
-    """A SELECT of the ids in the lease table, where that is used."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +92,7 @@ _UNROUTABLE = """
 # The same rule from the other side, for people who ask what waits for what.
 _BLOCKED = """
 (status = 'pending' AND {relayed} AND aggregate_id <> '' AND NOT {unordered} AND CASE
-    WHEN attempts > 0 {or_leased} THEN id NOT IN (
+    WHEN attempts > 0 THEN id NOT IN (
         SELECT {hint} min(id) FROM ({held}) AS held GROUP BY aggregate_type, aggregate_id)
     AND id NOT IN (
         SELECT {hint} min(id) FROM ({unroutable}) AS held
@@ -151,8 +148,6 @@ def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
             params += chosen_params
     loose, loose_params = selected(limits.unordered, dialect)
     relayed = of_kinds(limits.kinds)
-    if dialect.leased:
-        relayed += f" AND id NOT IN ({dialect.leased})"
     if (loose, loose_params) == EVERYTHING:
         return ClaimRule(("", ()), (f"{condition} AND {relayed}", params))
     holding = partial(_holding, dialect, table, limits.unordered, limits.blocking)
@@ -193,7 +188,6 @@ def blocked(
         unordered=loose,
         hint=dialect.hint,
         relayed=of_kinds(kinds),
-        or_leased=dialect.leased and f"OR id IN ({dialect.leased})",
         held=held,
         unroutable=unroutable,
     )
@@ -209,8 +203,7 @@ def _holding(
     is_unroutable: bool | None,
 ) -> Fragment:
     """The rows that may hold others of their aggregate back; None: whether unroutable or not."""
-    loose, loose_params = selected(unordered, dialect)
-    params = loose_params
+    loose, params = selected(unordered, dialect)
     dead, dead_params = selected(blocking, dialect)
     is_blocking = (dead, dead_params) != NOTHING
     which = ""
@@ -228,10 +221,6 @@ def _holding(
         unordered=loose,
         which=which,
     )
-    if dialect.leased and not is_unroutable:
-        leased = LEASED_MESSAGES.format(table=table, ids=dialect.leased)
-        held += f"UNION ALL {leased} AND aggregate_id <> '' AND NOT {loose}"
-        params += loose_params
     if is_unroutable or not is_blocking:
         return held, params
     return f"{held} {_BLOCKING.format(table=table, blocking=dead)}", params + dead_params

@@ -16,7 +16,6 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Model
 
-from django_outbox.databases.leases import LEASES, WRITE_BACK
 from django_outbox.databases.listening import SLEEP_LOCK, channel_of, lock_key
 
 
@@ -133,78 +132,6 @@ class WakeSleepingRelays(OnPostgreSQL):
     @property
     def migration_name_fragment(self) -> str:
         return f"{self.model_name.lower()}_wake"
-
-
-# STABLE: it sees the leases as the statement does, so that all of a claim's rows fare alike, and a lease that
-# is being written back is still there.
-_YIELD = f"""
-CREATE OR REPLACE FUNCTION {{function}}() RETURNS trigger LANGUAGE plpgsql STABLE
-SET enable_seqscan = off AS $body$
-BEGIN
-    IF EXISTS (SELECT FROM {LEASES} WHERE id = NEW.id AND lease_token = NEW.lease_token) THEN
-        RETURN NEW;
-    END IF;
-    PERFORM FROM {LEASES} WHERE lease_expires_at > statement_timestamp() ORDER BY id DESC LIMIT 1;
-    IF FOUND THEN
-        RETURN NULL;
-    END IF;
-    RETURN NEW;
-END
-$body$
-"""
-YIELD_TRIGGER = "django_outbox_yield"
-_BEFORE_CLAIM = f"""
-CREATE TRIGGER {YIELD_TRIGGER} BEFORE UPDATE OF lease_token ON {{table}} FOR EACH ROW
-WHEN (OLD.attempts = 0 AND NEW.attempts > 0 AND NEW.lease_token IS NOT NULL)
-EXECUTE FUNCTION {{function}}()
-"""
-# Who reads messages reads leases, and who changes messages may be a relay.
-_GRANT_ALIKE = f"""
-DO $body$
-DECLARE
-    statement text;
-BEGIN
-    FOR statement IN
-        SELECT 'GRANT ' || replace(privilege_type, 'UPDATE', 'INSERT, DELETE') || ' ON {LEASES} TO '
-            || CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
-        FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
-        WHERE pg_class.oid = '{{table}}'::regclass AND privilege_type IN ('SELECT', 'UPDATE')
-    LOOP
-        EXECUTE statement;
-    END LOOP;
-END
-$body$
-"""
-
-
-class YieldToLeaseTable(OnPostgreSQL):
-    """A trigger by which relays that do not know the lease table claim no first attempt while it has a live lease."""
-
-    def forwards(self, table: str) -> list[str]:
-        names = {"function": _quoted(table, "_yield"), "table": table}
-        return [_YIELD.format(**names), _BEFORE_CLAIM.format(**names)]
-
-    def backwards(self, table: str) -> list[str]:
-        return [
-            f"DROP TRIGGER {YIELD_TRIGGER} ON {table}",
-            f"DROP FUNCTION {_quoted(table, '_yield')}()",
-        ]
-
-    def describe(self) -> str:
-        return f"Keep earlier relays from claiming leased {self.model_name} rows on PostgreSQL"
-
-
-class UseLeaseTable(OnPostgreSQL):
-    """Give the outbox's roles their rights on the lease table (leases.py); backwards, write its leases back."""
-
-    def forwards(self, table: str) -> list[str]:
-        return [_GRANT_ALIKE.format(table=table)]
-
-    def backwards(self, table: str) -> list[str]:
-        return [WRITE_BACK.format(table=table, which="TRUE", skip="")]
-
-    def describe(self) -> str:
-        return f"Lease {self.model_name} rows in a table of their own on PostgreSQL"
 
 
 class AddIndexBesideWriters(AddIndex):

@@ -19,12 +19,7 @@ from django.db.models import Model, Q
 
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.errors import is_lock_timeout
-from django_outbox.databases.migration_operations import (
-    YIELD_TRIGGER,
-    OnPostgreSQL,
-    WakeSleepingRelays,
-    YieldToLeaseTable,
-)
+from django_outbox.databases.migration_operations import WakeSleepingRelays
 
 logger = logging.getLogger("django_outbox.databases.partitioning")
 
@@ -341,7 +336,7 @@ def _partition(cursor: CursorWrapper, table: str, alias: str) -> None:
     indexes, grants = _ask(cursor, _INDEXES, parent), _ask(cursor, _GRANTS, parent)
     [(_, owner)] = _ask(cursor, SETTINGS, parent)
     last_value = _drop_identity(cursor, parent)
-    triggers = _drop_triggers(cursor, parent)
+    _drop_wake_up(cursor, parent)
     cursor.execute(f"ALTER TABLE {parent} RENAME TO {earlier}")
     for index, _ in indexes:
         cursor.execute(f"ALTER INDEX {_quoted(index)} RENAME TO {_quoted(f'{index}_earlier')}")
@@ -366,7 +361,7 @@ def _partition(cursor: CursorWrapper, table: str, alias: str) -> None:
     for _ in range(AHEAD):
         partitions.make(cursor, f"{table}_p{month:%Y_%m}", month)
         month = next_month(month)
-    _finish(cursor, parent, owner, grants, triggers)
+    _finish(cursor, parent, owner, grants)
 
 
 def _unite(cursor: CursorWrapper, table: str) -> None:
@@ -376,7 +371,7 @@ def _unite(cursor: CursorWrapper, table: str) -> None:
     indexes, grants = _ask(cursor, _INDEXES, whole), _ask(cursor, _GRANTS, whole)
     [(options, owner)] = _ask(cursor, SETTINGS, default)
     last_value = _drop_identity(cursor, whole)
-    triggers = _drop_triggers(cursor, whole)
+    _drop_wake_up(cursor, whole)
     cursor.execute(f"ALTER TABLE {whole} RENAME TO {parted}")
     cursor.execute(
         f"CREATE TABLE {whole} (LIKE {parted} INCLUDING DEFAULTS INCLUDING CONSTRAINTS"
@@ -390,7 +385,7 @@ def _unite(cursor: CursorWrapper, table: str) -> None:
     _give_identity(cursor, whole, last_value)
     for _, definition in indexes:
         cursor.execute(definition.replace(" ON ONLY ", " ON ", 1))
-    _finish(cursor, whole, owner, grants, triggers)
+    _finish(cursor, whole, owner, grants)
 
 
 def _refuse_references(cursor: CursorWrapper, table: str) -> None:
@@ -417,25 +412,15 @@ def _give_identity(cursor: CursorWrapper, table: str, last_value: tuple[int, boo
     cursor.execute(_TAKE_SEQUENCE, [table, *last_value])
 
 
-def _drop_triggers(cursor: CursorWrapper, table: str) -> list[str]:
-    """Returns the statements that make them again. A project's migration may come before the lease table's."""
-    operations: list[OnPostgreSQL] = [WakeSleepingRelays(_MODEL)]
-    if (YIELD_TRIGGER,) in _ask(
-        cursor, "SELECT tgname FROM pg_trigger WHERE tgrelid = %s::regclass", table
-    ):
-        operations.append(YieldToLeaseTable(_MODEL))
-    for operation in operations:
-        for statement in operation.backwards(table):
-            cursor.execute(statement)
-    return [statement for operation in operations for statement in operation.forwards(table)]
+def _drop_wake_up(cursor: CursorWrapper, table: str) -> None:
+    for statement in WakeSleepingRelays(_MODEL).backwards(table):
+        cursor.execute(statement)
 
 
-def _finish(
-    cursor: CursorWrapper, table: str, owner: str, grants: list[Any], triggers: list[str]
-) -> None:
+def _finish(cursor: CursorWrapper, table: str, owner: str, grants: list[Any]) -> None:
     """What hangs on the table and is not copied with its columns."""
     cursor.execute(f"ALTER TABLE {table} OWNER TO {owner}")
-    for statement in triggers:
+    for statement in WakeSleepingRelays(_MODEL).forwards(table):
         cursor.execute(statement)
     for privilege, role, option in grants:
         cursor.execute(f"GRANT {privilege} ON {table} TO {role} {option}")

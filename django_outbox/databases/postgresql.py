@@ -19,13 +19,11 @@ from django.db.transaction import atomic
 
 from django_outbox.batches import Limits
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import leases
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
     INBOX_LOCK_TIMEOUT,
     NEW_COLUMNS,
     SETTLED,
-    TRANSACTION_ATTEMPTS,
     Database,
     Inserted,
     NewMessage,
@@ -35,7 +33,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
 from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import (
     leads_to_server,
@@ -45,7 +43,6 @@ from django_outbox.databases.connecting import (
 from django_outbox.databases.errors import is_lock_timeout, is_serialization_failure, is_void_plan
 from django_outbox.databases.listening import CLAIM_LOCK, PostgreSQLListener, lock_key
 from django_outbox.databases.round_trip import PreparedStatements, run_together
-from django_outbox.databases.settlements import Settled
 from django_outbox.routing import Kind
 
 if TYPE_CHECKING:
@@ -187,69 +184,57 @@ DIALECT = Dialect(
             (value->>3)::integer AS is_charged, %s::uuid AS token
         FROM json_array_elements(%s)
     """,
-    leased=leases.LEASED_IDS,
 )
-#: A claim reads the lease table once.
-_CLAIM_DIALECT = replace(DIALECT, leased="SELECT unnest(ARRAY(SELECT id FROM leases))")
 
 # Served by the partial index (available_at, id) WHERE status = 'pending'. SKIP LOCKED: what somebody
-# else works on is passed over, never waited for. Sets of ids are arrays or hashes: a join, in a plan made for
-# an empty table, would compute them anew for each row.
-#
-# A first attempt is leased in the lease table, where a conflict decides between claims that take no turns; a
-# later one in its own row. Where there is an ``obstacle``, or others had all rows, a row of NULLs says so.
-_CLAIM = f"""
-WITH leases AS MATERIALIZED ({leases.ALL_LEASES}),
+# else works on is passed over, never waited for. The payload is read of the taken rows only. As an array
+# they are taken once, whatever the plan; joined, a plan made for an empty table takes them for each row.
+_DUE = """
 due AS MATERIALIZED (
-    {{with_busy}}
-    SELECT {{read}} FROM {{table}}
-    WHERE status = 'pending' AND available_at <= {{now}} AND {{free}}
-    ORDER BY {{order}}
-    LIMIT {{rows}}
+    {with_busy}
+    SELECT {order}, size, attempts, aggregate_type, aggregate_id FROM {table}
+    WHERE status = 'pending' AND available_at <= {now} AND {free}
+    ORDER BY {order}
+    LIMIT {rows}
     FOR UPDATE SKIP LOCKED
-),
-obstacle AS MATERIALIZED ({{obstacle}} LIMIT 1),
-taken AS MATERIALIZED (
-    SELECT id, attempts FROM (
-        SELECT id, attempts, size, sum(size) OVER (ORDER BY {{order}} ROWS UNBOUNDED PRECEDING) AS running
+)"""
+_TAKEN = """
+taken AS (
+    SELECT id FROM (
+        SELECT id, size,
+            sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
         FROM due
     ) AS summed
-    WHERE (running <= %s OR running = size) AND NOT EXISTS (SELECT FROM obstacle)
-),
-lease AS (SELECT %s::uuid, {{now}} + %s * INTERVAL '1 second', %s::text),
-first AS (
-    INSERT INTO {leases.LEASES} (id, lease_token, lease_expires_at, leased_by)
-    SELECT id, lease.* FROM taken, lease WHERE attempts = 0
-    ON CONFLICT DO NOTHING
-    RETURNING id
-),
-later AS (
-    UPDATE {{table}} SET (lease_token, lease_expires_at, leased_by) = (TABLE lease), attempts = attempts + 1
-    WHERE id = ANY(ARRAY(SELECT id FROM taken WHERE attempts > 0))
-    RETURNING id
-)
-SELECT leased.* FROM (SELECT WHERE EXISTS (SELECT FROM due) OR EXISTS (SELECT FROM obstacle)) AS found
-LEFT JOIN (
-    SELECT {{returning}} FROM due WHERE (id IN (TABLE first UNION ALL TABLE later)) IS TRUE
-) AS leased ON TRUE
+    WHERE running <= %s OR running = size
+)"""
+_LEASE = """
+UPDATE {table} AS message
+SET lease_token = %s, lease_expires_at = {now} + %s * INTERVAL '1 second', leased_by = %s,
+    attempts = attempts + 1
+WHERE message.id = ANY(ARRAY(SELECT id FROM taken))
 """
-_NO_OBSTACLE = "SELECT WHERE FALSE"
-_IS_OVER = f"lease_expires_at <= {_CLAIM_NOW}"
-# A lease that has run out has to be written back before its message can be taken again.
-_LEASE_IS_OVER = f"SELECT FROM leases WHERE {_IS_OVER}"
+_CLAIM = f"WITH {_DUE}, {_TAKEN} {_LEASE} RETURNING {{returning}}"
 # Whether one of the aggregates has a row from before ``Limits.due_since``: one that was blocked, committed
 # late or requeued. Each is looked up once. By ">=", so that no index but that of fresh rows has the order.
-_OR_OVERTAKEN = """
-UNION ALL SELECT FROM (
-    SELECT DISTINCT aggregate_type, aggregate_id FROM due WHERE attempts = 0 AND aggregate_id <> ''
-) AS wanted, LATERAL (
-    SELECT available_at FROM {table}
-    WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
-        AND (aggregate_id, aggregate_type) >= (wanted.aggregate_id, wanted.aggregate_type)
-    ORDER BY aggregate_id, aggregate_type, available_at
+_OVERTAKEN = """
+overtaken AS MATERIALIZED (
+    SELECT FROM (
+        SELECT DISTINCT aggregate_type, aggregate_id FROM due WHERE attempts = 0 AND aggregate_id <> ''
+    ) AS wanted, LATERAL (
+        SELECT available_at FROM {table}
+        WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
+            AND (aggregate_id, aggregate_type) >= (wanted.aggregate_id, wanted.aggregate_type)
+        ORDER BY aggregate_id, aggregate_type, available_at
+        LIMIT 1
+    ) AS earliest
+    WHERE earliest.available_at < %s
     LIMIT 1
-) AS earliest
-WHERE earliest.available_at < %s
+)"""
+# Where one has, nothing is taken, and a row of NULLs says so.
+_CLAIM_SINCE = f"""
+WITH {_DUE}, {_OVERTAKEN}, {_TAKEN},
+leased AS ({_LEASE} AND NOT EXISTS (SELECT FROM overtaken) RETURNING {{returning}})
+SELECT leased.* FROM leased FULL JOIN overtaken ON FALSE
 """
 # The row anew, under its id: a publication that takes INSERTs alone would not see an UPDATE.
 _CAPTURE_AGAIN = """
@@ -258,16 +243,12 @@ INSERT INTO {table} (id, {columns}, created_at, status, published_at)
 SELECT id, {values}, created_at, 'published', {now} FROM gone ORDER BY id
 """
 _AS = {
-    "attempts": "attempts + 1",
-    "payload": "payload::text",
-    "headers": "headers::text",
-    "created_at": MICROSECONDS.format("created_at"),
-    "unroutable_for": "date_part('epoch', clock_timestamp() - unroutable_since)",
+    "payload": "message.payload::text",
+    "headers": "message.headers::text",
+    "created_at": MICROSECONDS.format("message.created_at"),
+    "unroutable_for": "date_part('epoch', clock_timestamp() - message.unroutable_since)",
 }
-_RETURNING = ", ".join(_AS.get(column, column) for column in CLAIMED_COLUMNS)
-_READ = ", ".join((*CLAIMED_COLUMNS, "available_at", "niceness")).replace(
-    "unroutable_for", "unroutable_since"
-)
+_RETURNING = ", ".join(_AS.get(column, f"message.{column}") for column in CLAIMED_COLUMNS)
 
 # For the claim's transaction only. No relay waits for ever, nor keeps others waiting when its machine is
 # gone before it has read the answer. Walk the indexes in their order and look sets up by hash, even where
@@ -302,7 +283,7 @@ _POOLED = (
 _UNPOOL = "Lead the relay's alias straight to the server, or set OUTBOX['WAKEUP'] to 'poll'."
 _WALK_INDEXES = """
 SELECT set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
-    set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE)
+    set_config('enable_sort', 'off', TRUE)
 """
 
 
@@ -312,7 +293,6 @@ class PostgreSQL(Database):
     vendor = "postgresql"
     supports_notify = is_psycopg3
     supports_due_since = True
-    uses_lease_table = True
     copied_as: ClassVar[Mapping[str, str]] = {
         "message_id": "message_id::text",
         "payload": "payload::text",
@@ -513,87 +493,29 @@ class PostgreSQL(Database):
         return DIALECT
 
     def _take(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
-        obstacle = _LEASE_IS_OVER
-        if limits.due_since:
-            obstacle += _OR_OVERTAKEN.format(table=self.table)
-        before: list[str] = []
-        for _ in range(TRANSACTION_ATTEMPTS):
-            rows = self._claim_unless(obstacle, limits, lease, before)
-            if not rows or rows[0][0] is not None:
-                return rows
-            obstacle, limits = _NO_OBSTACLE, replace(limits, due_since=None)
-            before = [
-                leases.WRITE_BACK.format(table=self.table, which=_IS_OVER, skip="SKIP LOCKED")
-            ]
-        return []
-
-    def _claim_unless(
-        self, obstacle: str, limits: Limits, lease: Lease, before: Sequence[str]
-    ) -> Sequence[Sequence[Any]]:
-        """``before``: statements to run first, when it is this relay's turn."""
         since = (limits.due_since,) if limits.due_since else ()
         # The number of rows is not a parameter: a plan that is kept has to know how few they are.
         sql, params = self._claiming(
-            _CLAIM,
-            limits,
-            _CLAIM_DIALECT,
-            obstacle=obstacle,
-            read=_READ,
-            returning=_RETURNING,
-            rows=limits.rows,
+            _CLAIM_SINCE if since else _CLAIM, limits, returning=_RETURNING, rows=limits.rows
         )
         params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
         try:
-            return self._in_one_turn([*self._calls_before_claim(limits), *before, sql], params)
+            with self._transaction_for(1) as cursor:
+                statements = [*self._calls_before_claim(limits), sql]
+                rows = run_together(
+                    cursor, [*self._isolation(), *self._planned(statements)], params
+                )
+            if self._keeps_plans:
+                self._plans.kept(self.connection.connection)
         except DatabaseError as error:
+            if is_void_plan(error) and self._give_up_plans():
+                return self._take(limits, lease)
             if not is_lock_timeout(error):
                 raise
             self.warn_of_stuck_claim()
             return []
-
-    def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:
-        if settled.released or settled.expired or settled.failed:
-            return super()._write(token, settled, delete_published)
-        statements = [] if self.connection.in_atomic_block else [_WALK_INDEXES]
-        statements.append(leases.published_sql(self.table, delete=delete_published))
-        lost = self._in_one_turn(statements, (plain_array(settled.published), token))
-        return set(settled.published).difference(row_id for (row_id,) in lost)
-
-    def _settle_statements(
-        self, token: UUID, settled: Settled, delete_published: bool
-    ) -> list[Fragment]:
-        failed = [each.row_id for each in settled.failed]
-        row_ids = [*settled.published, *settled.released, *settled.expired, *failed]
-        return [
-            self._writing_back(row_ids, token),
-            *super()._settle_statements(token, settled, delete_published),
-        ]
-
-    def write_back_leases(self, row_ids: Sequence[int]) -> None:
-        with self.connection.cursor() as cursor:
-            cursor.execute(*self._writing_back(row_ids))
-
-    def _writing_back(self, row_ids: Sequence[int], token: UUID | None = None) -> Fragment:
-        which = "id = ANY(%s::bigint[]) AND lease_token = coalesce(%s::uuid, lease_token)"
-        sql = leases.WRITE_BACK.format(table=self.table, which=which, skip="")
-        return sql, 2 * (plain_array(row_ids), token)
-
-    def _in_one_turn(
-        self, statements: Sequence[str], params: Sequence[Any]
-    ) -> Sequence[Sequence[Any]]:
-        """Run the statements as one transaction, in one round trip; the rows of the last."""
-        try:
-            with self._transaction_for(1) as cursor:
-                rows = run_together(
-                    cursor, [*self._isolation(), *self._planned(statements)], params
-                )
-        except DatabaseError as error:
-            if is_void_plan(error) and self._give_up_plans():
-                return self._in_one_turn(statements, params)
-            raise
-        if self._keeps_plans:
-            self._plans.kept(self.connection.connection)
-        return rows
+        would_overtake = bool(rows) and rows[0][0] is None
+        return self._take(replace(limits, due_since=None), lease) if would_overtake else rows
 
     def _isolation(self) -> list[str]:
         """The claim has to see the leases of the claim that it waited for."""

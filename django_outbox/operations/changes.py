@@ -144,10 +144,6 @@ def _discard(rows: OutboxMessageQuerySet, line: str) -> int:
         output_field=TextField(),
     )
     free = rows.not_leased().filter(status__in=(Status.PENDING, Status.DEAD))
-    if database_for(rows.db).uses_lease_table:
-        # An UPDATE that waits for a claim does not see its lease. The statement after a lock does.
-        locked = free.order_by("id").select_for_update().values_list("id", flat=True)
-        free = free.filter(id__in=list(locked))
     # A lease that is over goes with it: should its relay still come back, it finds the lease lost.
     return free.update(
         status=Status.DISCARDED,

@@ -13,10 +13,9 @@ from django.db import connections
 from django.db.models import Q
 from django.utils.translation import gettext as _
 
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
-from django_outbox.databases.leases import InLeaseTable
-from django_outbox.models import TRIED_IN_ROW, OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.search import Search, Source
 from django_outbox.operations.states import State
 from django_outbox.routing import pattern_regex
@@ -149,31 +148,26 @@ class Selection:
             for name in names:
                 settled = settled.filter(**{name: getattr(self, name)}).exclude(**{name: ""})
             sources = [Source(settled)] if statuses - {Status.PENDING} else []
-            return [*sources, *self._pending(messages)] if Status.PENDING in statuses else sources
+            return [*sources, self._pending(messages)] if Status.PENDING in statuses else sources
         if self.index_tags:
             return [Source(messages.filter(index_tag__in=self.index_tags))]
         if Status.PUBLISHED in statuses:
             return []
-        # Only published rows have a time. Said once more, the index gives the others by their ids.
-        sources = [
-            Source(messages.filter(status=status, published_at=None), State.DEAD.index_order)
-            for status in sorted(statuses - {Status.PENDING})
+        return [
+            self._pending(messages, is_tried=is_tried)
+            if status is Status.PENDING
+            # Only published rows have a time. Said once more, the index gives the others by their ids.
+            else Source(messages.filter(status=status, published_at=None), State.DEAD.index_order)
+            for status in sorted(statuses)
         ]
-        if Status.PENDING in statuses:
-            sources += self._pending(messages, is_tried=is_tried)
-        return sources
 
-    def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> list[Source]:
+    def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> Source:
         pending, state = messages.pending(), self.state
         if is_tried or state in (State.RETRYING, State.IN_FLIGHT):
-            sources = [
-                Source(messages.filter(TRIED_IN_ROW), State.RETRYING.index_order, is_by_id=False)
-            ]
-            if database_for(messages.db).uses_lease_table:
-                sources.append(Source(messages.filter(InLeaseTable())))
-            return sources
+            tried = pending.filter(attempts__gt=0)
+            return Source(tried, State.RETRYING.index_order, is_by_id=False)
         if state is State.READY:
             pending = pending.filter(available_at__lte=DatabaseNow())
         elif state is State.SCHEDULED:
             pending = pending.filter(available_at__gt=DatabaseNow())
-        return [Source(pending, State.READY.index_order, is_by_id=False)]
+        return Source(pending, State.READY.index_order, is_by_id=False)

@@ -13,14 +13,7 @@ from django.utils.translation import pgettext_lazy
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.leases import InLeaseTable
-from django_outbox.models import (
-    TRIED_IN_ROW,
-    IsBlocked,
-    OutboxMessage,
-    OutboxMessageQuerySet,
-    Status,
-)
+from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
 
 
 class State(TextChoices):
@@ -59,9 +52,6 @@ class State(TextChoices):
     def messages(self, messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
         """Those of the messages that are in this state."""
         found = cast("OutboxMessageQuerySet", getattr(messages, self.value)())
-        if self is State.RETRYING and not found.filter(InLeaseTable()).exists():
-            # As always while a relay runs, whose claims write such leases back: one index has all, in its order.
-            return messages.filter(TRIED_IN_ROW).relayed().not_leased()
         # Only published rows have a time. Said once more, the index gives the others by their ids.
         is_set_aside = self in (State.DEAD, State.DISCARDED)
         return found.filter(published_at=None) if is_set_aside else found
@@ -146,7 +136,7 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
         found = others.dead().exclude(aggregate_id="").order_by("aggregate_id", "id")
         dead = next((each for each in found.iterator(100) if each.topic in blocking_topics), None)
     # In the order of the index of tried ones: for the id alone MySQL walks along the primary key.
-    tried = others.tried().order_by(*State.RETRYING.index_order, "id")
+    tried = others.pending().filter(attempts__gt=0).order_by(*State.RETRYING.index_order, "id")
     if message.attempts:
         # One that was tried itself waits for earlier ones only, as the claim has it.
         tried = tried.filter(id__lt=message.pk)

@@ -32,7 +32,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import may_pass
 from django_outbox.logs import messages_in_words
-from django_outbox.models import TRIED_IN_ROW, OutboxMessage, OutboxMessageQuerySet
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 from django_outbox.policies import RetryPolicy, retry_delay
 
 logger = logging.getLogger(__name__)
@@ -124,7 +124,7 @@ def keep(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
 
 def is_any_unroutable(database: Database) -> bool:
     """Whether messages wait because they are unroutable, whoever has tried them."""
-    waiting = OutboxMessage.objects.using(database.alias).filter(TRIED_IN_ROW)
+    waiting = OutboxMessage.objects.using(database.alias).pending().filter(attempts__gt=0)
     found = waiting.filter(unroutable_since__isnull=False).values_list("id", flat=True)
     # As the index of tried messages has them: there may be few among many others.
     return found.order_by("aggregate_type", "aggregate_id", "id").first() is not None
@@ -138,15 +138,10 @@ def make_due(database: Database, topic: str) -> int:
     """
     waiting = (
         OutboxMessage.objects.using(database.alias)
-        .filter(TRIED_IN_ROW)
-        .relayed()
-        .not_leased()
+        .retrying()
         # Whatever was tried for another reason as well waits out its own backoff.
         .filter(
-            topic=topic,
-            attempts__stored=1,
-            unroutable_since__isnull=False,
-            available_at__gt=DatabaseNow(),
+            topic=topic, attempts=1, unroutable_since__isnull=False, available_at__gt=DatabaseNow()
         )
         .order_by("aggregate_type", "aggregate_id", "id")  # as their index has them
     )

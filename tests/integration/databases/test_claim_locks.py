@@ -85,7 +85,7 @@ def held_claim(database: Database) -> AbstractContextManager[tuple[Held[Any], Fu
         with around:
             return database.claim(LIMITS, "first")
 
-    return held(claim, after="attempts = attempts + 1")
+    return held(claim, after="SET lease_token")
 
 
 def somebody_waits_for_the_claim_lock(vendor: str) -> bool:
@@ -165,10 +165,7 @@ def test_a_discard_that_is_taken_back_leaves_the_order_as_it_was(
         with suppress(ConnectionAbortedError):
             discard(OutboxMessage.objects.filter(pk=first.pk))
 
-    with held(discard_in_vain, after=f"UPDATE {database.table}", then=ConnectionAbortedError) as (
-        discarding,
-        ended,
-    ):
+    with held(discard_in_vain, after="UPDATE", then=ConnectionAbortedError) as (discarding, ended):
         claiming = elsewhere(lambda: database.claim(LIMITS, "relay"))
         until(lambda: claiming.done() or somebody_waits_for_the_claim_lock(database.vendor))
         discarding.go_on.set()

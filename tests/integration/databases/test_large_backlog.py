@@ -45,7 +45,7 @@ def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_
     assert len(batch) == OTHERS
     assert all(int(claimed.message.aggregate_id) > 1_000_000 for claimed in batch.claimed)
     if backlog.vendor == "postgresql":
-        assert len(re.findall(r"\(hashed SubPlan \d+\)", plan)) == 4
+        assert len(re.findall(r"\(hashed SubPlan \d+\)", plan)) == 2
         assert not re.search(r"(?<!hashed )\(?SubPlan \d+\)", plan)
         assert "using django_outbox_due" in plan
         assert "using django_outbox_busy" in plan

@@ -64,14 +64,14 @@ def test_a_relay_that_freezes_in_its_claim_holds_up_nobody(database: Database) -
 
 @pytest.fixture
 def commits(database: Database) -> Iterator[list[str]]:
-    """What ``synchronous_commit`` is at the end of each transaction that begins or ends a lease."""
+    """What ``synchronous_commit`` is at the end of each transaction that changes the outbox."""
     said: list[str] = []
     with connection.cursor() as cursor:
         cursor.execute(
             """
             CREATE FUNCTION tell_of_commit() RETURNS trigger LANGUAGE plpgsql AS $$
             BEGIN RAISE WARNING '%', current_setting('synchronous_commit'); RETURN NULL; END $$;
-            CREATE CONSTRAINT TRIGGER tell_of_commit AFTER INSERT OR DELETE ON django_outbox_messagelease
+            CREATE CONSTRAINT TRIGGER tell_of_commit AFTER UPDATE ON django_outbox_outboxmessage
             DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION tell_of_commit()
             """
         )
@@ -112,7 +112,7 @@ def test_the_server_plans_claims_once_where_it_can_be_listened_to(
             "SELECT sum(generic_plans + custom_plans) FROM pg_prepared_statements"
             " WHERE name LIKE 'django_outbox%%' GROUP BY name"
         )
-        assert cursor.fetchall() == 4 * [(3,)], "claim and settle, each with its settings"
+        assert cursor.fetchall() == [(3,), (3,)]
 
 
 def test_a_plan_that_was_made_for_an_empty_table_is_right_for_a_full_one(

@@ -25,8 +25,8 @@ def settled(database: Database, *settlements: Settlement) -> list[str]:
     return [query["sql"].split()[0] for query in queries]
 
 
-def test_one_settlement_for_all_is_one_turn_and_committed(database: Database) -> None:
-    assert len(settled(database, Published(), Published())) == 1
+def test_one_settlement_for_all_is_one_statement_and_committed(database: Database) -> None:
+    assert settled(database, Published(), Published()) == ["UPDATE"]
     connection.close()
     assert set(OutboxMessage.objects.values_list("status", flat=True)) == {Status.PUBLISHED}
 
@@ -34,7 +34,6 @@ def test_one_settlement_for_all_is_one_turn_and_committed(database: Database) ->
 def test_several_settlements_are_one_transaction(database: Database) -> None:
     assert settled(database, Published(), Dead("TooLarge")) == [
         "BEGIN",
-        "WITH",
         "UPDATE",
         "WITH",
         "COMMIT",
