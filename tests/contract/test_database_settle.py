@@ -10,7 +10,7 @@ from django.db.models import F
 
 from django_outbox.batches import Batch, Dead, Expired, Published, Released, Retry
 from django_outbox.databases import Database
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.models import OutboxMessage, Status
 from tests.conftest import WITH_MONGODB
 from tests.support.rows import LIMITS, new_message, write
@@ -40,7 +40,10 @@ def test_each_verdict_is_written_and_every_lease_ends(database: Database) -> Non
         ids[7]: Dead("TooLarge"),
         ids[8]: Expired(),
     }
+    tick = timedelta(milliseconds=2)  # some databases keep no finer times
+    before = read_clock(database.alias) - tick
     assert not database.settle(batch.token, settlements)
+    after = read_clock(database.alias) + tick
     rows = list(OutboxMessage.objects.order_by("id"))
     assert [(row.status, row.attempts, row.last_error) for row in rows] == [
         (Status.PUBLISHED, 1, ""),
@@ -57,8 +60,8 @@ def test_each_verdict_is_written_and_every_lease_ends(database: Database) -> Non
     assert rows[0].published_at is not None
     assert rows[0].published_at >= rows[0].created_at
     assert rows[2].available_at == rows[2].created_at
-    waits = [(row.available_at - rows[0].published_at).total_seconds() for row in rows[4:6]]
-    assert waits == pytest.approx([60, 0.5], abs=0.25)
+    for row in rows[4:6]:
+        assert before <= row.available_at - settlements[row.id].delay <= after
 
 
 def test_published_rows_are_deleted_where_nobody_wants_them(database: Database) -> None:

@@ -183,7 +183,7 @@ def test_the_first_that_is_not_confirmed_stops_it_and_says_how_to_go_on(
             *(str(row.message_id) for row in rows[2:4]),
             stdout=StringIO(),
         )
-        assert narrow.broker.count(narrow.queue) == 2
+        wait_until(lambda: narrow.broker.count(narrow.queue) == 2, "the queue counts both")
     finally:
         narrow.remove()
 

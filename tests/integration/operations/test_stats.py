@@ -136,7 +136,8 @@ def test_a_rate_beyond_what_is_counted_is_taken_over_the_time_that_it_spans(data
     for number in range(30):
         stored(Status.PUBLISHED, published_at=now - number * timedelta(seconds=1))
     # What is counted spans nine seconds, and what has passed since.
-    assert 30 < collect_stats().published_per_minute <= 10 * 60 / 9
+    rate = collect_stats().published_per_minute
+    assert 10 * 60 / (10 + (timezone.now() - now).total_seconds()) < rate <= 10 * 60 / 9
 
 
 def test_where_published_rows_are_deleted_no_rate_is_known(database, outbox_settings):
