@@ -4,6 +4,7 @@
                                              [--seconds 5] [--writers 16] [--no-sync]
 
 - *with an event* over *without*: the time of a transaction that saves an invoice.
+- *the least*: the same with one prepared INSERT into a table of ids and payloads alone.
 - *enqueue* over *by hand*: the time that each adds to that transaction. By hand is
   what enqueue is for, without its checks: a UUID, ``json.dumps``, and the same row by one INSERT.
 - *enqueue_many* over *unnest*: rows a second, against one INSERT of prepared arrays.
@@ -76,6 +77,11 @@ def by_hand() -> None:
         cursor.execute(INSERT, row())
 
 
+def at_least() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("EXECUTE least (%s, %s)", (uuid4(), json.dumps(PAYLOAD)))
+
+
 def by_enqueue() -> None:
     enqueue("invoice.issued", PAYLOAD, aggregate=("invoice", 4711), sequence=3)
 
@@ -93,19 +99,28 @@ def typical_time(work: Callable[[], None], transactions: int) -> float:
 
 
 def compare_one(transactions: int, rounds: int) -> None:
-    ways = (nothing, by_hand, by_enqueue)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "CREATE TABLE bare (id bigserial PRIMARY KEY, message_id uuid UNIQUE, payload jsonb)"
+        )
+        cursor.execute("PREPARE least AS INSERT INTO bare VALUES (DEFAULT, $1, $2) RETURNING id")
+    ways = (nothing, by_hand, by_enqueue, at_least)
     for work in ways:
         typical_time(work, 50)  # connects, and fills every cache there is
     times = [
-        {work: typical_time(work, transactions) for work in ways[turn % 3 :] + ways[: turn % 3]}
+        {work: typical_time(work, transactions) for work in ways[turn % 4 :] + ways[: turn % 4]}
         for turn in range(rounds)
     ]
     alone = statistics.median(each[nothing] for each in times)
-    hand, ours = (statistics.median(each[way] for each in times) - alone for way in ways[1:])
+    hand, ours = (statistics.median(each[way] for each in times) - alone for way in ways[1:3])
     print(
         f"a transaction: {alone:,.0f} µs; by hand {hand:,.0f} µs more, enqueue {ours:,.0f} µs more"
     )
-    for name, way in (("an event", by_enqueue), ("an INSERT by hand", by_hand)):
+    for name, way in (
+        ("an event", by_enqueue),
+        ("an INSERT by hand", by_hand),
+        ("the least", at_least),
+    ):
         report(f"with {name} / without, time", [each[way] / each[nothing] for each in times])
     report(
         "enqueue / by hand, added time",

@@ -8,7 +8,8 @@ own that drains the table as ``outbox_relay --once`` does, timed by its own cloc
 its last settle, its connection to the broker included. Prints the median ratio of neighbouring runs, and
 their spread:
 
-- ``classic``, ``quorum``: the relay over the limit, on a queue of that kind
+- ``classic``, ``quorum``: the relay over the limit, on a queue of that kind; each message of both has
+  an aggregate of its own
 - ``strict``: 1,000 aggregates in strict order over no aggregates
 - ``published``: with 1,000,000 published rows in the table over without
 - ``pending``: the first of 1,000,000 pending rows over all of 10,000
@@ -140,8 +141,8 @@ def main() -> None:
 
     few = min(count, 10_000)
     pairs: dict[str, tuple[Callable[[], float], Callable[[], float]]] = {
-        "classic": (lambda: drained("classic"), lambda: limit("classic")),
-        "quorum": (lambda: drained("quorum"), lambda: limit("quorum")),
+        "classic": (lambda: drained("classic", aggregates=count), lambda: limit("classic")),
+        "quorum": (lambda: drained("quorum", aggregates=count), lambda: limit("quorum")),
         "strict": (lambda: drained(aggregates=1000), drained),
         "published": (lambda: drained(published=options.large), drained),
         "pending": (
