@@ -81,10 +81,12 @@ class Breaker:
 
 # Where a claim begins to read, and how many rows it takes. Times are monotonic seconds, but for due times.
 
-#: Seconds from which on a claim has stepped over many rows, and what each row that it took adds to that.
-SLOW_CLAIM, _SECONDS_A_ROW = 0.02, 0.0002
+#: Seconds beyond a round trip from which on a claim has stepped over many rows, and what each row that it took adds.
+SLOW_CLAIM, _SECONDS_A_ROW = 0.004, 0.0002
+#: Seconds. A query that took longer has met a stall, and says nothing of the way.
+LONGEST_ROUND_TRIP = 0.02
 #: After a slow claim, all rows are read again after so many times its duration, and seconds at most.
-_REREAD_FACTOR, _REREAD_CAP = 20, 5.0
+_REREAD_FACTOR, _REREAD_CAP = 50, 5.0
 #: A row is due from its INSERT on, and seen from its commit on: most transactions take less than this.
 _LATE_COMMIT = timedelta(seconds=1)
 
@@ -99,15 +101,16 @@ class ClaimCursor:
 
     _due_since: datetime | None = None
     ends: float = 0.0
+    round_trip: float = 0.0
+    """Seconds that the last trivial query took."""
 
     def due_since(self, now: float) -> datetime | None:
         """The due time at which a claim begins; None: at the first row."""
         return self._due_since if now < self.ends else None
 
-    @staticmethod
-    def is_slow(seconds: float, rows: int) -> bool:
-        """Whether a claim took longer than its rows explain."""
-        return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW
+    def is_slow(self, seconds: float, rows: int) -> bool:
+        """Whether a claim took longer than its rows and the way to the server explain."""
+        return seconds > self.round_trip + SLOW_CLAIM + rows * _SECONDS_A_ROW
 
     def advance(self, reached: datetime, began: float, now: float) -> None:
         """A slow claim has read as far as this due time."""

@@ -114,3 +114,11 @@ def test_batches_shrink_to_what_a_publisher_sends_in_time_and_grow_again(
     assert [claimed(), claimed(), claimed()] == [20, 4, 4]
     seconds_a_message = 0
     assert [claimed(), claimed()] == [4, 20]
+
+
+def test_a_claim_is_slow_by_what_it_stepped_over_and_not_by_its_rows_or_the_network():
+    """Beside 60,000 dead rows a quick server takes 12 ms, eight times as long as on an empty table."""
+    near, far = policy.ClaimCursor(round_trip=0.0005), policy.ClaimCursor(round_trip=0.01)
+    assert near.is_slow(0.012, rows=0)
+    assert not near.is_slow(0.012, rows=500)
+    assert not far.is_slow(0.012, rows=0)
