@@ -33,7 +33,7 @@ from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.health import Condition, Heartbeat, Watcher
-from django_outbox.relay.policy import LONGEST_ROUND_TRIP, BatchSize, ClaimCursor, settlements
+from django_outbox.relay.policy import BatchSize, ClaimCursor, settlements
 from django_outbox.relay.process import Stop, Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import (
@@ -277,7 +277,7 @@ class Relay:
     def _move_cursor(self, batch: Batch | None, began: float) -> None:
         """After a slow claim, have the next ones begin where it ended."""
         now = monotonic()
-        if not self._moves_cursor or not self._cursor.is_slow(now - began, len(batch or ())):
+        if not self._moves_cursor or not self._cursor.record_claim(len(batch or ()), began, now):
             return
         if self._in_flight.full_publishers:
             return  # their rows were left out, and are wanted in a moment
@@ -285,7 +285,7 @@ class Relay:
             reached = max(filter(None, (each.message.created_at for each in batch.claimed)))
         else:
             reached = read_clock(self.database.alias) - timedelta(seconds=now - began)
-            self._cursor.round_trip = min(monotonic() - now, LONGEST_ROUND_TRIP)
+            self._cursor.record_round_trip(monotonic() - now)
         self._cursor.advance(reached, began, now)
 
     def _finds_unroutable(self) -> bool:

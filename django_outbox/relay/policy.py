@@ -81,10 +81,11 @@ class Breaker:
 
 # Where a claim begins to read, and how many rows it takes. Times are monotonic seconds, but for due times.
 
-#: Seconds beyond a round trip from which on a claim has stepped over many rows, and what each row that it took adds.
-SLOW_CLAIM, _SECONDS_A_ROW = 0.004, 0.0002
-#: Seconds. A query that took longer has met a stall, and says nothing of the way.
-LONGEST_ROUND_TRIP = 0.02
+#: Seconds from which on a claim has stepped over many rows, and what each row that it took adds to that.
+SLOW_CLAIM, _SECONDS_A_ROW = 0.02, 0.0002
+#: So many empty claims in a row are slow from this share of it on, beyond a round trip. A single one may have
+#: waited for another relay's turn.
+_STREAK, _STREAK_SHARE = 3, 0.2
 #: After a slow claim, all rows are read again after so many times its duration, and seconds at most.
 _REREAD_FACTOR, _REREAD_CAP = 50, 5.0
 #: A row is due from its INSERT on, and seen from its commit on: most transactions take less than this.
@@ -101,16 +102,26 @@ class ClaimCursor:
 
     _due_since: datetime | None = None
     ends: float = 0.0
-    round_trip: float = 0.0
-    """Seconds that the last trivial query took."""
+    _round_trip: float = 0.0
+    _streak: int = 0
 
     def due_since(self, now: float) -> datetime | None:
         """The due time at which a claim begins; None: at the first row."""
         return self._due_since if now < self.ends else None
 
-    def is_slow(self, seconds: float, rows: int) -> bool:
-        """Whether a claim took longer than its rows and the way to the server explain."""
-        return seconds > self.round_trip + SLOW_CLAIM + rows * _SECONDS_A_ROW
+    def record_claim(self, rows: int, began: float, now: float) -> bool:
+        """A claim has ended. True: it was slower than its rows and the way to the server explain."""
+        seconds = now - began - self._round_trip
+        is_suspect = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
+        if not rows and began >= self.ends:  # it has read from the first row
+            self._streak = self._streak + 1 if is_suspect else 0
+        return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW or (
+            is_suspect and self._streak >= _STREAK
+        )
+
+    def record_round_trip(self, seconds: float) -> None:
+        """A trivial query took so long. The estimate rises slowly, so that a stall does not count."""
+        self._round_trip = min(seconds, self._round_trip + 0.001)
 
     def advance(self, reached: datetime, began: float, now: float) -> None:
         """A slow claim has read as far as this due time."""

@@ -116,9 +116,18 @@ def test_batches_shrink_to_what_a_publisher_sends_in_time_and_grow_again(
     assert [claimed(), claimed()] == [4, 20]
 
 
-def test_a_claim_is_slow_by_what_it_stepped_over_and_not_by_its_rows_or_the_network():
-    """Beside 60,000 dead rows a quick server takes 12 ms, eight times as long as on an empty table."""
-    near, far = policy.ClaimCursor(round_trip=0.0005), policy.ClaimCursor(round_trip=0.01)
-    assert near.is_slow(0.012, rows=0)
-    assert not near.is_slow(0.012, rows=500)
-    assert not far.is_slow(0.012, rows=0)
+@pytest.mark.parametrize(
+    ("round_trips", "rows", "seconds", "slow"),
+    [
+        pytest.param([], 0, 0.1, [True, True, True], id="a long backlog"),
+        pytest.param([], 0, 0.012, [False, False, True], id="dead rows on a quick server"),
+        pytest.param([3], 0, 0.012, [False, False, True], id="the same after a stall"),
+        pytest.param(10 * [0.01], 0, 0.012, [False, False, False], id="a far server"),
+        pytest.param([], 500, 0.1, [False, False, False], id="full batches"),
+    ],
+)
+def test_a_claim_is_slow_only_by_what_it_stepped_over(round_trips, rows, seconds, slow):
+    cursor = policy.ClaimCursor()
+    for each in round_trips:
+        cursor.record_round_trip(each)
+    assert [cursor.record_claim(rows, began, began + seconds) for began in (1, 2, 3)] == slow
