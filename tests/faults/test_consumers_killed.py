@@ -112,13 +112,16 @@ def test_workers_killed_at_random_count_every_message_once(database):
     rng = random.Random(4711)
     for _ in range(4):
         orders = [rng.sample(ids, len(ids)) for _ in range(2)]
+        further = ProcessedMessage.objects.all()[
+            min(ProcessedMessage.objects.count(), len(ids) - 1) :
+        ]
         with (
             Child(children.process_all, *orders[0]) as one,
             Child(children.process_all, *orders[1]) as other,
         ):
             for child in (one, other):
                 child.wait_to_hear("started")
-            wait_until(ProcessedMessage.objects.exists, "they have got somewhere")
+            wait_until(further.exists, "they have got somewhere")
             time.sleep(rng.uniform(0, 0.15))  # anywhere in the work
     consumer = Consumer(name="ledger", handler=children.add)
     happened = [process_once(consumer, received(id=UUID(each))) for each in ids]

@@ -62,9 +62,14 @@ def test_a_relay_killed_in_the_middle_of_a_window_loses_nothing(database, rabbit
             relay.kill()
     unsettled = OutboxMessage.objects.pending().filter(attempts__gt=0).count()
     settings.OUTBOX = rabbitmq_outbox(rabbitmq.url, exchange)
-    OutboxMessage.objects.in_flight().update(lease_expires_at=Now() - timedelta(days=1))
-    assert Relay().drain().published >= unsettled
-    assert not OutboxMessage.objects.exclude(status=Status.PUBLISHED).exists()
+
+    def is_all_published():
+        # Repeated: the server may commit the relay's last claim after the relay's death.
+        OutboxMessage.objects.in_flight().update(lease_expires_at=Now() - timedelta(days=1))
+        Relay().drain()
+        return not OutboxMessage.objects.exclude(status=Status.PUBLISHED).exists()
+
+    wait_until(is_all_published, "another relay has published the rest")
     arrived = Counter(rabbitmq.ids(queue))
     assert set(arrived) == {row.message_id for row in sent}
     twice = sum(count - 1 for count in arrived.values())

@@ -166,6 +166,7 @@ def test_a_message_is_enqueued_published_and_looked_at_as_ever(database):
 
 
 def test_a_sleeping_relay_is_woken(database, outbox_settings, monkeypatch):
+    monkeypatch.setattr("django_outbox.relay.policy.SLOW_CLAIM", 3600)  # or its cursor wakes it
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 600)
     outbox_settings(WAKEUP="notify", POLL_INTERVAL=(600, 600))
     publisher, stop = ScriptedPublisher(), Stop()

@@ -114,6 +114,7 @@ def test_it_is_said_every_few_seconds_and_not_at_every_turn(database, monkeypatc
 def test_a_relay_that_sleeps_for_long_still_says_that_it_lives(
     database, outbox_settings, monkeypatch
 ):
+    monkeypatch.setattr("django_outbox.relay.policy.SLOW_CLAIM", 3600)  # or its cursor wakes it
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 0.2)
     outbox_settings(POLL_INTERVAL=(3600, 3600))
     stop = Stop()

@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from django_outbox import enqueue, signals
 from django_outbox.conf import outbox_settings as settings_in_force
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage, RelayProcess, Status
 from django_outbox.operations.requeue import requeue
@@ -267,9 +267,9 @@ def test_while_a_consumer_takes_long_others_take_what_waits_and_nothing_of_the_r
     other = ScriptedPublisher()
     unhurried = replace(settings_in_force(), lease=timedelta(hours=1))
 
-    def is_prolonged(row):
+    def is_prolonged(since):
         let_pass(20)
-        return rows().get(pk=row.pk).lease_expires_at > row.lease_expires_at
+        return rows().first().lease_expires_at >= since + settings_in_force().lease
 
     def outlast_the_lease(message):
         if (
@@ -279,7 +279,11 @@ def test_while_a_consumer_takes_long_others_take_what_waits_and_nothing_of_the_r
             wait_until(lambda: not rows().last().lease_token, "the last are released")
             assert relay_to(other, settings=unhurried).drain() == Totals(claimed=2, published=2)
             for _ in range(3):
-                wait_until(partial(is_prolonged, rows().first()), "the others are kept", every=0.1)
+                wait_until(
+                    partial(is_prolonged, read_clock(database.alias)),
+                    "the others are kept",
+                    every=0.1,
+                )
         return Outcome.CONFIRMED
 
     publisher = ScriptedPublisher(outlast_the_lease)
@@ -830,6 +834,7 @@ def test_a_relay_hears_within_seconds_that_the_machine_of_the_database_is_gone(
 def test_a_listening_relay_is_woken_long_before_it_would_poll(
     database, outbox_settings, monkeypatch
 ):
+    monkeypatch.setattr("django_outbox.relay.policy.SLOW_CLAIM", 3600)  # or its cursor wakes it
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 3600)  # nor is it awake to say that it lives
     outbox_settings(POLL_INTERVAL=(60, 3600))
     publisher = ScriptedPublisher()
