@@ -450,16 +450,17 @@ def _celery(reader: SettingsReader) -> CelerySettings:
         outside_transaction=reader.read(
             "OUTSIDE_TRANSACTION", _one_of(_OUTSIDE_TRANSACTION), default.outside_transaction
         ),
-        exclude=reader.read("EXCLUDE", _patterns, default.exclude),
+        exclude=reader.read("EXCLUDE", pattern_list, default.exclude),
         seal=reader.read("SEAL", flag, default.seal),
     )
     reader.find_unknown()
     return celery
 
 
-def _patterns(value: Any) -> tuple[str, ...]:
+def pattern_list(value: Any, wanted: str = 'patterns: ["reports.*"]') -> tuple[str, ...]:
+    """A list of patterns. ``wanted``: how the error names them, with an example."""
     if isinstance(value, str) or not isinstance(value, Sequence):
-        raise WrongValue('must be a list of patterns: ["reports.*"].')
+        raise WrongValue(f"must be a list of {wanted}.")
     for pattern in value:
         try:
             pattern_regex(pattern if isinstance(pattern, str) else "")

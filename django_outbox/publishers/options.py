@@ -6,12 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, TypedDict
 
-from django_outbox.conf import Problem, WrongValue, flag, text
+from django_outbox.conf import Problem, WrongValue, flag, pattern_list, text
 from django_outbox.conf import SettingsReader as OptionReader
 from django_outbox.conf import WrongValue as WrongOption
 from django_outbox.consumers.registry import Consumer, consumer_named
 from django_outbox.exceptions import OutboxError
-from django_outbox.routing import pattern_regex
 
 __all__ = ["OptionReader", "Problem", "WrongOption", "flag", "seconds", "text"]
 
@@ -83,14 +82,7 @@ def whole(least: int) -> Callable[[Any], int]:
 
 
 def _patterns(value: Any) -> tuple[str, ...]:
-    if isinstance(value, str) or not isinstance(value, Sequence):
-        raise WrongOption('must be a list of topic patterns: ["invoice.*"].')
-    for pattern in value:
-        try:
-            pattern_regex(pattern if isinstance(pattern, str) else "")
-        except ValueError as error:
-            raise WrongOption(f"is wrong: {error}") from None
-    return tuple(value)
+    return pattern_list(value, 'topic patterns: ["invoice.*"]')
 
 
 def _consumers(value: Any) -> tuple[Consumer, ...]:
