@@ -25,8 +25,10 @@ _INSTALLATION = "$ python -m pip install django-transactional-outbox\n"
 #: Runs a session as `manage.py shell` would, and fails where the answers differ.
 _SESSION = """
 import doctest, sys, django
+from django.apps import apps
 django.setup()
-test = doctest.DocTestParser().get_doctest(sys.stdin.read(), {}, "session", "page", 0)
+models = {model.__name__: model for model in apps.get_models()}
+test = doctest.DocTestParser().get_doctest(sys.stdin.read(), models, "session", "page", 0)
 flags = doctest.ELLIPSIS
 sys.exit(bool(doctest.DocTestRunner(optionflags=flags).run(test).failed))
 """
