@@ -54,11 +54,11 @@ class Claimed:
     size: int
     message: Message
     unroutable_for: timedelta | None = None
-    """Since its first attempt that found it so; None: it never was, since it was enqueued or requeued."""
+    """Time since the message was first found unroutable; None: never, since it was enqueued or requeued."""
 
     @property
     def charged(self) -> int:
-        """The attempts that count. One stands for its place in the order, whatever became of it."""
+        """Attempts that count towards the limit: an unroutable row keeps one only to hold its place in order."""
         return self.attempts if self.unroutable_for is None else self.attempts - 1
 
 
@@ -72,7 +72,7 @@ class Batch:
     started: float
     """Monotonic seconds of this process, read before the claim."""
     prolonged: float = 0.0
-    """The same, read before the lease was last prolonged."""
+    """Monotonic seconds, read before the lease was last prolonged."""
 
     def __len__(self) -> int:
         return len(self.claimed)

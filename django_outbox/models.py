@@ -260,7 +260,7 @@ class OutboxMessage(models.Model):
                 mysql_fields=[],
             ),
             # Support looks for what became of one thing, or of one request. Only settled rows are in
-            # them, so that neither an enqueue nor a claim writes to them (decision 0016).
+            # them, so that neither an enqueue nor a claim writes to them.
             VendorIndex(
                 name="django_outbox_aggregate",
                 fields=["aggregate_id", "id"],

@@ -66,7 +66,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def _is_passed_on() -> bool:
-    """Whether a handler enqueues: others wrote what it was given, and it can do nothing about that."""
+    """Whether ``enqueue`` runs in a handler, which may pass on values from another service's message."""
     return current_context().consumer != ""
 
 

@@ -349,7 +349,7 @@ def process_once(
 
 
 def process(declared: Consumer, message: Message) -> Processed:
-    """``process_once`` for a message that is identified, past those who watch."""
+    """``process_once`` for a message that is identified already, without calling observers."""
     row = inbox_row(message)
     if declared.mode is Mode.SEEN:
         return _process_seen(declared, message, row)

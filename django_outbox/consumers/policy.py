@@ -1,6 +1,6 @@
 """What a receiver decides: the disposition of a delivery, and how many to prefetch. Pure: no Django, no broker.
 
-A receiver of messages, from RabbitMQ or as a Celery task, takes deliveries and carries out their
+A receiver of messages (RabbitMQ, Kafka, a Celery task) takes deliveries and carries out their
 dispositions. What becomes of a delivery is decided here alone. Reasons are short and fit a header: a class
 name or a sentence of ours, never a value.
 """

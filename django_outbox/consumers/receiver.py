@@ -170,10 +170,10 @@ class Receiver(ABC, Generic[D]):
     def settle(
         self, delivery: D, disposition: Disposition, attempt: int, *, may_be_poison: bool = False
     ) -> None:
-        """Do what was decided after this attempt. A message is never in no place."""
+        """Carry out the disposition. A copy is confirmed before the original delivery is acknowledged."""
 
     def lane_of(self, delivery: D) -> Hashable | None:
-        """What deliveries are settled in the order of. None: others may pass it."""
+        """The delivery's lane: deliveries of one lane are settled in order. None: it is unordered."""
         return None
 
     def defer(self, received: Received[D]) -> None:

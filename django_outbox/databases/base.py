@@ -372,13 +372,13 @@ class Database(ABC):
         return written
 
     def _settling(self, sql: str, changes: str) -> str:
-        """The statement in this database's words."""
+        """A settle statement in this database's SQL dialect."""
         words = self.dialect
         changes = changes.format(now=words.now, due=words.due)
         return sql.format(table=self.table, changes=changes, among=words.among, failed=words.failed)
 
     def _transaction_for(self, statements: int) -> AbstractContextManager[CursorWrapper]:
-        """One statement is a transaction of its own: two turns to the server less for each batch."""
+        """A transaction for several statements; a single one autocommits, which saves two round trips."""
         is_alone = statements == 1 and self.connection.get_autocommit()
         return self.connection.cursor() if is_alone else self.transaction()
 
@@ -423,7 +423,7 @@ class Database(ABC):
     def _insert_new(
         self, consumer: str, rows: Sequence[Mapping[str, object]], patience: float
     ) -> set[UUID]:
-        """``insert_new``, with the database's own error where the wait was in vain."""
+        """``insert_new``, but a lock timeout raises the database's own error."""
 
     @contextmanager
     def brief_waits(self, patience: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
@@ -577,7 +577,7 @@ class Database(ABC):
 
     @property
     def loss(self) -> InterfaceError | None:
-        """What broke this thread's connection in the open transaction, whatever was made of the error."""
+        """An error to raise if this thread's connection broke in the open transaction, even unnoticed."""
         connection = self.connection
         if connection.connection is None or connection.closed_in_transaction or self._is_connected:
             return None

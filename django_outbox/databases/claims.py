@@ -61,7 +61,7 @@ class Dialect:
     among: str = ""
     """Whether the id is in a JSON list, the only parameter."""
     failed: str = ""
-    """A SELECT of the fields of ``Failed`` and of ``token``; the parameters are that and a JSON list of rows."""
+    """A SELECT of the fields of ``Failed`` and ``token``. Parameters: the lease token, a JSON list of rows."""
 
 
 @dataclass(frozen=True, slots=True)

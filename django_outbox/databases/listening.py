@@ -140,7 +140,7 @@ class PostgreSQLListener(WorkListener):
                 cursor.execute(f"SET lock_timeout = '{ANNOUNCE_TIMEOUT}ms'")
                 cursor.execute("SET statement_timeout = 0")
                 cursor.execute(f'LISTEN "django_outbox_{self._oid}"')
-            connection.connection.add_notify_handler(self._hear)
+            connection.connection.add_notify_handler(self._on_notify)
             self._connection = connection
         finally:
             if self._connection is None:
@@ -199,7 +199,7 @@ class PostgreSQLListener(WorkListener):
             extra={"event": "listening_pooled", "database": self._alias},
         )
 
-    def _hear(self, _notify: Any) -> None:
+    def _on_notify(self, _notify: Any) -> None:
         # For those that arrive together with the answer to a statement.
         self._heard = True
 

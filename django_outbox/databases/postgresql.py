@@ -302,7 +302,7 @@ class PostgreSQL(Database):
 
     def __init__(self, alias: str) -> None:
         super().__init__(alias)
-        self._plans = PreparedStatements()
+        self._prepared = PreparedStatements()
         self._watched: WeakSet[Any] = WeakSet()
 
     @property
@@ -503,12 +503,12 @@ class PostgreSQL(Database):
             with self._transaction_for(1) as cursor:
                 statements = [*self._calls_before_claim(limits), sql]
                 rows = run_together(
-                    cursor, [*self._isolation(), *self._planned(statements)], params
+                    cursor, [*self._isolation(), *self._as_prepared(statements)], params
                 )
-            if self._keeps_plans:
-                self._plans.kept(self.connection.connection)
+            if self._uses_prepared:
+                self._prepared.kept(self.connection.connection)
         except DatabaseError as error:
-            if is_void_plan(error) and self._give_up_plans():
+            if is_void_plan(error) and self._disable_prepared():
                 return self._take(limits, lease)
             if not is_lock_timeout(error):
                 raise
@@ -552,22 +552,22 @@ class PostgreSQL(Database):
                 cursor.execute(f"SELECT {patience}, {self._claim_lock}")
             yield cursor
 
-    def _planned(self, statements: Sequence[str]) -> Sequence[str]:
-        """The same statements, by name where the server can keep their plans: where it can be listened to."""
-        if not self._keeps_plans:
+    def _as_prepared(self, statements: Sequence[str]) -> Sequence[str]:
+        """The statements as prepared statements, where the session lasts (the same condition as for LISTEN)."""
+        if not self._uses_prepared:
             return statements
         driver = self.connection.connection
-        if self._plans.is_new(driver) and not leads_to_server(self.connection):
-            self._plans.give_up(driver)
-        return self._plans.commands(driver, statements)
+        if self._prepared.is_new(driver) and not leads_to_server(self.connection):
+            self._prepared.give_up(driver)
+        return self._prepared.commands(driver, statements)
 
     @property
-    def _keeps_plans(self) -> bool:
+    def _uses_prepared(self) -> bool:
         return self.supports_notify and outbox_settings().wakeup != "poll"
 
-    def _give_up_plans(self) -> bool:
-        """Plan each claim anew until the next connection. False: that was so already."""
-        if not self._plans.give_up(self.connection.connection):
+    def _disable_prepared(self) -> bool:
+        """Stop using prepared statements until the next connection. False: they were off already."""
+        if not self._prepared.give_up(self.connection.connection):
             return False
         logger.warning(
             "What the database %r had planned for claims is void: the table was changed. Claims are"

@@ -296,7 +296,7 @@ class Batch:
                 self._returned[each] = reason
 
     def confirmed(self, tag: int, *, multiple: bool, acked: bool) -> None:
-        """Make the receipts of what one ack or nack speaks of, as far as it is of this batch."""
+        """Make receipts for this batch's delivery tags that an ack or nack covers."""
         if multiple:
             tags = list(takewhile(tag.__ge__, self._unconfirmed))
         else:
@@ -373,7 +373,7 @@ class ConfirmingConnection(Connection):
     def __init__(self, options: ConnectionOptions, name: str, *, mandatory: bool) -> None:
         self._mandatory = mandatory
         self._batches: dict[Batch, Any] = {}
-        """Those that are not over, with their timers."""
+        """Unfinished batches, with their timers."""
         self._channel: Any = None
         self._is_ready = False
         self._last_tag = 0
@@ -512,7 +512,7 @@ class ConfirmingConnection(Connection):
             self._end_batch(batch, reason)
 
     def _doubt(self, batch: Batch) -> None:
-        """Probe the broker before the batch's time is up, so that the end shows whose fault it is."""
+        """Probe the broker before the confirm timeout, to tell a broker outage from a failed message."""
         probe = Batch((), 0)
         self._batches[probe] = None
         self._probe(probe)

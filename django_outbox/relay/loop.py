@@ -116,7 +116,7 @@ class Relay:
             self.settings.unroutable_timeout, self.settings.breaker_cap
         )
         self._unroutable_until = 0.0
-        """Until when some message may be unroutable, of those that are known here."""
+        """Monotonic time until which claims expect unroutable rows (``Limits.unroutable_apart``)."""
         self._find_unroutable_at = 0.0
         self._routable_again: set[str] = set()
         """Topics of which a message got through that was unroutable before."""
@@ -187,7 +187,7 @@ class Relay:
                     stop.reason,
                     extra={"event": "relay_stopping", "relay": self._name},
                 )
-            self._tell_watcher(is_stopping=True)
+            self._report_condition(is_stopping=True)
         self._heartbeat.beat(self.totals, self._breakers.outages, stopped=True)
 
     def _turn(self) -> bool:
@@ -205,11 +205,11 @@ class Relay:
                 # A slow broker keeps its batches in flight: messages for another one may have come.
                 self._blocked_at = inf
         self._heartbeat.beat(self.totals, self._breakers.outages)
-        self._tell_watcher()
+        self._report_condition()
         return has_worked
 
     def _turn_or_sleep(self, stop: Stop, wakeup: Wakeup) -> bool:
-        """A turn of a relay that goes on: it sleeps while nothing is due, and waits for its database."""
+        """One turn of the daemon: sleeps while nothing is due, and waits out a database outage."""
         try:
             self._breakers.probe()
             if self._turn():
@@ -398,7 +398,7 @@ class Relay:
             type(error.__cause__ or error).__name__,
             extra={"event": "database_away", "database": self.database.alias},
         )
-        self._tell_watcher(database_answers=False)
+        self._report_condition(database_answers=False)
         self.database.connection.close()
         self._pause(retry_delay(self._database_failures, PATIENCE).total_seconds())
 
@@ -420,17 +420,19 @@ class Relay:
         asked_at = inf if self._stop is None else self._stop.asked_at
         return asked_at + self.settings.shutdown_timeout.total_seconds()
 
-    def _tell_watcher(self, *, database_answers: bool = True, is_stopping: bool = False) -> None:
+    def _report_condition(
+        self, *, database_answers: bool = True, is_stopping: bool = False
+    ) -> None:
         brokers_down = tuple(sorted(self._breakers.outages))
         self._watcher(Condition(database_answers, brokers_down, is_stopping))
 
     def _beat_meanwhile(self) -> None:
-        """A consumer keeps this relay's thread: another one says that the relay is alive, or it would be ended."""
-        self._tell_watcher()
+        """Send heartbeats from the lease thread while a handler blocks the relay's thread."""
+        self._report_condition()
         self._heartbeat.beat_meanwhile()
 
     def _log_progress(self) -> None:
-        """What came of the messages since the last such line; nothing where there were none."""
+        """Log the totals since the last progress line, unless all are zero."""
         self._progress_at = monotonic() + _PROGRESS_INTERVAL
         progress = self.totals.since(self._logged)
         self._logged = replace(self.totals)

@@ -43,7 +43,7 @@ class Breaker:
         return self.opened_at is not None
 
     def trip(self, now: float, began: float) -> bool:
-        """What was begun then has found the broker down. True where the breaker opens with it."""
+        """Record that a call started at ``began`` found the broker down. True: this opened the breaker."""
         if self.opened_at is not None:
             return False
         if self.closed_at is not None and began < self.closed_at:
@@ -112,11 +112,11 @@ class ClaimCursor:
     def record_claim(self, rows: int, began: float, now: float) -> bool:
         """A claim has ended. True: it was slower than its rows and the way to the server explain."""
         seconds = now - began - self._round_trip
-        is_suspect = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
+        is_slow_and_empty = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
         if not rows and began >= self.ends:  # it has read from the first row
-            self._streak = self._streak + 1 if is_suspect else 0
+            self._streak = self._streak + 1 if is_slow_and_empty else 0
         return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW or (
-            is_suspect and self._streak >= _STREAK
+            is_slow_and_empty and self._streak >= _STREAK
         )
 
     def record_round_trip(self, seconds: float) -> None:
@@ -132,7 +132,7 @@ class ClaimCursor:
     def rewind(
         self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement], now: float
     ) -> None:
-        """Go back to what a settle has released, and to what may have waited for its messages."""
+        """Move the cursor back to released rows, and to rows that the settled messages may have blocked."""
         if (since := self.due_since(now)) is None:
             return
         for each in claimed:
@@ -278,7 +278,7 @@ def _unroutable(
     timeout: timedelta,
     rng: random.Random,
 ) -> Retry | Dead:
-    """It waits about as long again as it has waited, and is tried once more when its time is up."""
+    """Retry an unroutable message after about as long as it has waited, up to ``cap``; dead after ``timeout``."""
     left = timeout - waited
     if left <= timedelta(0):
         return Dead(receipt.reason, receipt.kind)
@@ -288,7 +288,7 @@ def _unroutable(
 
 
 def is_exhausted(attempts: int, policy: RetryPolicy) -> bool:
-    """Whether a claimed row is past its attempts: whoever tried it last never came back to say so."""
+    """Whether a claimed row exceeds ``max_attempts``: its last attempt was never settled."""
     return attempts > policy.max_attempts
 
 

@@ -103,7 +103,7 @@ class InFlightBatches:
         return {alias for alias, count in self.publishers.items() if count >= DEPTH}
 
     def send(self, batch: Batch) -> None:
-        """Publish each publisher's part in a worker thread. What wants the caller's own waits for ``publish_here``."""
+        """Split the batch by publisher and hand the parts to worker threads, or to ``publish_here``."""
         parts: dict[str | None, list[Claimed]] = {}
         for each in batch.claimed:
             route = self._routes.route_for(each.message.topic)
@@ -128,7 +128,7 @@ class InFlightBatches:
         return 0 < len(self._inline) < len(self._in_flight)
 
     def publish_here(self) -> None:
-        """Publish what wants the caller's own thread."""
+        """Publish, in this thread, the parts that cannot go to a worker thread."""
         inline, self._inline = self._inline, []
         if inline:
             with self._leases_kept(inline[0].batch):
@@ -187,7 +187,7 @@ class InFlightBatches:
         size = INLINE_ROUND if is_inline else len(claimed)
         half_time = part.batch.half_time
         blocked: set[tuple[tuple[str, str], str]] = set()
-        """Aggregates, each with the topic that waits; the empty one: all do."""
+        """Blocked (aggregate, topic) pairs; an empty topic blocks the whole aggregate."""
         for whole in rounds(claimed, self._ordering_of):
             for start in range(0, len(whole), size):
                 turn = whole[start : start + size]
@@ -212,7 +212,7 @@ class InFlightBatches:
 
     @contextmanager
     def _leases_kept(self, batch: Batch) -> Iterator[None]:
-        """Keep what is in flight, in a thread beside this one, from half-time of the newest batch on.
+        """Prolong the in-flight leases from a background thread, once half of this batch's lease is spent.
 
         Not for ever: a consumer that hangs is to run out of attempts.
         """

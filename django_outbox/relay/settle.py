@@ -47,7 +47,7 @@ PATIENCE = RetryPolicy(base=timedelta(seconds=0.2), cap=timedelta(seconds=5))
 
 @dataclass(slots=True)
 class Totals:
-    """How many messages came to what. The sums of a turn, a drain, or a relay's life."""
+    """Message counts by settlement, for a turn, a drain, or a relay's lifetime."""
 
     claimed: int = 0
     published: int = 0
