@@ -32,9 +32,17 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import bounded
 from django_outbox.databases.bounded import Group, Question
 from django_outbox.databases.claims import (
+    EXPIRED,
+    FAILED,
+    PUBLISHED,
+    RELEASED,
+    SETTLE,
+    SETTLE_BY_DELETE,
+    SETTLE_FAILED,
     Dialect,
     Fragment,
     Lease,
+    Settled,
     blocked,
     claimable,
     claimed_rows,
@@ -42,13 +50,6 @@ from django_outbox.databases.claims import (
 from django_outbox.databases.clock import as_model_value
 from django_outbox.databases.connecting import refresh
 from django_outbox.databases.errors import is_lock_timeout, is_retryable
-from django_outbox.databases.settlements import (
-    EXPIRED,
-    FAILED,
-    PUBLISHED,
-    RELEASED,
-    Settled,
-)
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
@@ -57,24 +58,6 @@ from django_outbox.exceptions import (
 from django_outbox.routing import Kind, Ordering
 
 logger = logging.getLogger("django_outbox.databases.base")
-
-# The statements of a settle, where an UPDATE can return what it has changed.
-
-_SET = """
-UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
-WHERE {among} AND lease_token = %s
-RETURNING id
-"""
-_DELETE = "DELETE FROM {table} WHERE {among} AND lease_token = %s RETURNING id"
-# The token is a column as well: compared with a constant, PostgreSQL expects one row to have it, and would
-# look through all that failed for each that has.
-_SET_FAILED = """
-WITH failed AS MATERIALIZED ({failed})
-UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
-FROM failed
-WHERE id = row_id AND lease_token = token
-RETURNING id
-"""
 
 
 # When the next claimable row is due. Reads as far as the first one.
@@ -356,14 +339,14 @@ class Database(ABC):
         """Settle in a transaction of its own; returns the ids of the rows whose lease still held."""
         statements = []
         if settled.published:
-            sql = _DELETE if delete_published else _SET
+            sql = SETTLE_BY_DELETE if delete_published else SETTLE
             statements.append((sql, PUBLISHED, (json.dumps(settled.published), token.hex)))
         if settled.released:
-            statements.append((_SET, RELEASED, (json.dumps(settled.released), token.hex)))
+            statements.append((SETTLE, RELEASED, (json.dumps(settled.released), token.hex)))
         if settled.expired:
-            statements.append((_SET, EXPIRED, (json.dumps(settled.expired), token.hex)))
+            statements.append((SETTLE, EXPIRED, (json.dumps(settled.expired), token.hex)))
         if settled.failed:
-            statements.append((_SET_FAILED, FAILED, (token.hex, json.dumps(settled.failed))))
+            statements.append((SETTLE_FAILED, FAILED, (token.hex, json.dumps(settled.failed))))
         written: set[int] = set()
         with self._transaction_for(len(statements)) as cursor:
             for sql, changes, params in statements:

@@ -1,4 +1,4 @@
-"""Which rows a claim may take, as one SQL text for all databases, and the messages that they become.
+"""A claim from start to end, for all databases: which rows it may take, their messages, and what its settle writes.
 
 Order is kept within an aggregate. A *busy* row is pending and has been tried: in flight, backing off,
 or left behind by a relay that died. A fresh row may go when its aggregate has no busy row, a busy row
@@ -12,17 +12,23 @@ knows of any (``Limits.unroutable_apart``), and else holds back too much.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache, partial
 from operator import itemgetter
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, assert_never
 from uuid import UUID, uuid4
 
 from django_outbox.batches import (
     Claimed,
+    Dead,
+    Expired,
     Limits,
+    Published,
+    Released,
+    Retry,
+    Settlement,
 )
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware
@@ -61,7 +67,7 @@ class Dialect:
     among: str = ""
     """Whether the id is in a JSON list, the only parameter."""
     failed: str = ""
-    """A SELECT of the fields of ``Failed`` and ``token``. Parameters: the lease token, a JSON list of rows."""
+    """A SELECT of the fields of ``FailedRow`` and ``token``. Parameters: the lease token, a JSON list of rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -331,3 +337,94 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             waited = timedelta(seconds=float(unroutable_for))
         claimed.append(Claimed(row_id, attempts, size, message, waited))
     return tuple(claimed)
+
+
+#: Characters of ``last_error`` that are kept.
+LAST_ERROR_LENGTH = 2000
+
+# What a settle writes, by what became of the messages; the lease ends with each.
+
+PUBLISHED = "status = 'published', published_at = {now}"
+RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
+EXPIRED = "status = 'discarded', last_error = 'it expired before it was sent'"
+#: Beside ``FailedRow``, whose fields are columns here. An unroutable message gets its attempt back, but for the
+#: first: by it the row holds its place in its aggregate. A time from before a requeue, which sets attempts to
+#: 0, is written over. In this order: MySQL may read what it has just set.
+FAILED = """
+last_error = reason,
+status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
+available_at = CASE WHEN delay IS NULL THEN available_at ELSE {due} END,
+unroutable_since = CASE
+    WHEN is_charged = 1 THEN unroutable_since
+    WHEN attempts > 1 THEN coalesce(unroutable_since, {now})
+    ELSE {now}
+END,
+attempts = CASE WHEN is_charged = 0 AND attempts > 1 THEN attempts - 1 ELSE attempts END
+"""
+
+# The statements of a settle, where an UPDATE can return what it has changed.
+
+SETTLE = """
+UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
+WHERE {among} AND lease_token = %s
+RETURNING id
+"""
+SETTLE_BY_DELETE = "DELETE FROM {table} WHERE {among} AND lease_token = %s RETURNING id"
+# The token is a column as well: compared with a constant, PostgreSQL expects one row to have it, and would
+# look through all that failed for each that has.
+SETTLE_FAILED = """
+WITH failed AS MATERIALIZED ({failed})
+UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
+FROM failed
+WHERE id = row_id AND lease_token = token
+RETURNING id
+"""
+
+
+class FailedRow(NamedTuple):
+    """A message whose attempt failed, as a settle writes it."""
+
+    row_id: int
+    delay: float | None
+    """Seconds until the next attempt; None: there is none, it is dead."""
+    reason: str
+    is_charged: int
+    """1; or 0 where the message is unroutable, which costs it no attempt."""
+
+
+@dataclass(slots=True)
+class Settled:
+    """The rows of one settle, by the statement that writes them."""
+
+    published: list[int] = field(default_factory=list)
+    released: list[int] = field(default_factory=list)
+    expired: list[int] = field(default_factory=list)
+    failed: list[FailedRow] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, settlements: Mapping[int, Settlement]) -> Settled:
+        """Sort them, in row-id order: rows are locked in one order by everybody."""
+        settled = cls()
+        for row_id, settlement in sorted(settlements.items(), key=itemgetter(0)):
+            match settlement:
+                case Published():
+                    settled.published.append(row_id)
+                case Released():
+                    settled.released.append(row_id)
+                case Expired():
+                    settled.expired.append(row_id)
+                case Retry(delay, reason, _, is_charged):
+                    seconds = max(delay.total_seconds(), 0.0)
+                    failed = FailedRow(row_id, seconds, _storable(reason), int(is_charged))
+                    settled.failed.append(failed)
+                case Dead(reason):
+                    settled.failed.append(FailedRow(row_id, None, _storable(reason), 1))
+                case _ as never:
+                    assert_never(never)
+        return settled
+
+
+def _storable(reason: str) -> str:
+    """The reason as a text column takes it: bounded, without NUL and lone surrogates."""
+    text = reason[:LAST_ERROR_LENGTH].replace("\x00", "\ufffd")
+    return text.encode("utf-8", "replace").decode("utf-8")

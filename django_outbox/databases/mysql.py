@@ -31,10 +31,19 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
+from django_outbox.databases.claims import (
+    CLAIMED_COLUMNS,
+    EXPIRED,
+    FAILED,
+    PUBLISHED,
+    RELEASED,
+    Dialect,
+    Fragment,
+    Lease,
+    Settled,
+)
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
-from django_outbox.databases.settlements import EXPIRED, FAILED, PUBLISHED, RELEASED, Settled
 from django_outbox.exceptions import EffectUndone
 from django_outbox.routing import Kind
 

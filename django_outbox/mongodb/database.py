@@ -43,10 +43,17 @@ from django_outbox.databases.base import (
 )
 from django_outbox.databases.bounded import Group, Question
 from django_outbox.databases.capturing import log_class
-from django_outbox.databases.claims import CLAIMED_COLUMNS, EVERYTHING, Dialect, Fragment, Lease
+from django_outbox.databases.claims import (
+    CLAIMED_COLUMNS,
+    EVERYTHING,
+    Dialect,
+    FailedRow,
+    Fragment,
+    Lease,
+    Settled,
+)
 from django_outbox.databases.clock import as_aware, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
-from django_outbox.databases.settlements import Failed, Settled
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.mongodb.documents import STATE, defaults, take_numbers
 from django_outbox.mongodb.order import BusyAggregates, selected
@@ -570,7 +577,7 @@ _EXPIRED = [
 ]
 
 
-def _failed(message: Failed) -> list[dict[str, Any]]:
+def _failed(message: FailedRow) -> list[dict[str, Any]]:
     """As ``FAILED`` in databases/base.py."""
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
     if message.delay is None:

@@ -101,6 +101,71 @@ def settle(
     return _count(applied, len(lost))
 
 
+def _write(
+    database: Database,
+    batch: Batch,
+    settlements: Mapping[int, Settlement],
+    delete_published: bool,
+    pause: Callable[[float], bool],
+) -> set[int]:
+    attempt = 0
+    while True:
+        try:
+            return database.settle(batch.token, settlements, delete_published=delete_published)
+        except DatabaseError as error:
+            if not may_pass(error):
+                raise
+            database.connection.close()
+            reason = type(error.__cause__ or error).__name__
+        attempt += 1
+        if attempt == 1:
+            logger.warning(
+                "The database does not let a batch be settled (%s); trying again.",
+                reason,
+                extra={"event": "settle_repeated", "database": database.alias},
+            )
+        if monotonic() >= batch.lease_end or not pause(
+            retry_delay(attempt, PATIENCE).total_seconds()
+        ):
+            logger.error(
+                "%d messages could not be settled (%s). They will be published again.",
+                len(settlements),
+                reason,
+                extra={"event": "settle_failed", "count": len(settlements)},
+            )
+            return set(settlements)
+
+
+def _count(applied: list[tuple[Claimed, Settlement]], lost: int) -> Totals:
+    kinds = Counter(type(settlement) for _, settlement in applied)
+    return Totals(
+        claimed=len(applied) + lost,
+        published=kinds[Published],
+        retried=kinds[Retry],
+        dead=kinds[Dead],
+        expired=kinds[Expired],
+        released=kinds[Released],
+        lost=lost,
+    )
+
+
+def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> None:
+    published = [each.message for each, settlement in applied if isinstance(settlement, Published)]
+    if published:
+        signals.tell_published(published)
+    failed = [(each, settlement) for each, settlement in applied if isinstance(settlement, Retry)]
+    if failed:
+        signals.tell_failed(failed)
+    dead = [(each, settlement) for each, settlement in applied if isinstance(settlement, Dead)]
+    if dead:
+        signals.tell_dead(dead)
+    if lost:
+        signals.tell_lease_lost([each.message for each in lost])
+
+
+# What a relay writes between settles: longer leases, and earlier due times for what can be routed again.
+
+
 def keep(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
     """Have the lease end a whole lease from now, and release the rows that wait. For a thread of its own.
 
@@ -164,65 +229,3 @@ def make_due(database: Database, topic: str) -> int:
             extra={"event": "topic_routable", "topic": topic, "count": count},
         )
     return count
-
-
-def _write(
-    database: Database,
-    batch: Batch,
-    settlements: Mapping[int, Settlement],
-    delete_published: bool,
-    pause: Callable[[float], bool],
-) -> set[int]:
-    attempt = 0
-    while True:
-        try:
-            return database.settle(batch.token, settlements, delete_published=delete_published)
-        except DatabaseError as error:
-            if not may_pass(error):
-                raise
-            database.connection.close()
-            reason = type(error.__cause__ or error).__name__
-        attempt += 1
-        if attempt == 1:
-            logger.warning(
-                "The database does not let a batch be settled (%s); trying again.",
-                reason,
-                extra={"event": "settle_repeated", "database": database.alias},
-            )
-        if monotonic() >= batch.lease_end or not pause(
-            retry_delay(attempt, PATIENCE).total_seconds()
-        ):
-            logger.error(
-                "%d messages could not be settled (%s). They will be published again.",
-                len(settlements),
-                reason,
-                extra={"event": "settle_failed", "count": len(settlements)},
-            )
-            return set(settlements)
-
-
-def _count(applied: list[tuple[Claimed, Settlement]], lost: int) -> Totals:
-    kinds = Counter(type(settlement) for _, settlement in applied)
-    return Totals(
-        claimed=len(applied) + lost,
-        published=kinds[Published],
-        retried=kinds[Retry],
-        dead=kinds[Dead],
-        expired=kinds[Expired],
-        released=kinds[Released],
-        lost=lost,
-    )
-
-
-def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> None:
-    published = [each.message for each, settlement in applied if isinstance(settlement, Published)]
-    if published:
-        signals.tell_published(published)
-    failed = [(each, settlement) for each, settlement in applied if isinstance(settlement, Retry)]
-    if failed:
-        signals.tell_failed(failed)
-    dead = [(each, settlement) for each, settlement in applied if isinstance(settlement, Dead)]
-    if dead:
-        signals.tell_dead(dead)
-    if lost:
-        signals.tell_lease_lost([each.message for each in lost])

@@ -3,8 +3,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from django_outbox.batches import Dead, Published, Released, Retry
-from django_outbox.databases.claims import Lease
-from django_outbox.databases.settlements import LAST_ERROR_LENGTH, Failed, Settled
+from django_outbox.databases.claims import LAST_ERROR_LENGTH, FailedRow, Lease, Settled
 
 
 def test_settlements_are_sorted_by_their_statement_and_by_row() -> None:
@@ -22,9 +21,9 @@ def test_settlements_are_sorted_by_their_statement_and_by_row() -> None:
         published=[4, 9],
         released=[1],
         failed=[
-            Failed(3, 1.5, "nack", is_charged=1),
-            Failed(5, 30.0, "no queue", is_charged=0),
-            Failed(7, None, "unroutable", is_charged=1),
+            FailedRow(3, 1.5, "nack", is_charged=1),
+            FailedRow(5, 30.0, "no queue", is_charged=0),
+            FailedRow(7, None, "unroutable", is_charged=1),
         ],
     )
 
