@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum, auto
 from hashlib import sha256
-from typing import Any, Final, Protocol
+from typing import Protocol
 from uuid import UUID
 
 from django_outbox.amqp import ReceivedProperties, from_amqp
@@ -134,19 +134,18 @@ class SeveralStores:
 
 # What is known of a letter.
 
-#: Why RabbitMQ sets a message aside by itself.
-_BROKERS_REASONS: Final = {
-    "rejected": "rejected by its consumer",
-    "expired": "nobody took it in time",
-    "maxlen": "its queue was full",
-    "delivery_limit": "delivered too often: it may end its consumers",
-}
 
-
-def letter_of(properties: ReceivedProperties, body: bytes, routing_key: str = "") -> DeadLetter:
-    """The dead letter that was read."""
+def letter_of(
+    properties: ReceivedProperties,
+    body: bytes,
+    routing_key: str = "",
+    *,
+    reason: str = "",
+    queue: object = None,
+    time: object = None,
+) -> DeadLetter:
+    """The dead letter that was read. The keywords are the broker's own notes: a consumer's headers go first."""
     headers = properties.headers
-    death = death_of(headers)
     try:
         message = from_amqp(properties, body, routing_key=routing_key)
         message_id, topic = message.id, message.topic
@@ -154,23 +153,15 @@ def letter_of(properties: ReceivedProperties, body: bytes, routing_key: str = ""
         name = text_of(properties.message_id, headers.get("id")) or sha256(body).hexdigest()
         message_id = event_identity("", name)
         topic = text_of(headers.get("task"), properties.type, routing_key)
-    brokers_reason = _BROKERS_REASONS.get(text_of(death.get("reason")), "")
     return DeadLetter(
         id=message_id,
         topic=topic,
-        reason=text_of(headers.get(REASON)) or brokers_reason or "nobody said why",
-        queue=text_of(headers.get(QUEUE), death.get("queue")),
-        given_up_at=_moment(headers.get(DEAD_AT)) or _moment(death.get("time")),
+        reason=text_of(headers.get(REASON)) or reason or "nobody said why",
+        queue=text_of(headers.get(QUEUE), queue),
+        given_up_at=_moment(headers.get(DEAD_AT)) or _moment(time),
         properties=properties,
         body=body,
     )
-
-
-def death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:
-    """What RabbitMQ has noted when it last set the message aside."""
-    deaths = headers.get("x-death")
-    last = deaths[0] if isinstance(deaths, list) and deaths else None
-    return last if isinstance(last, Mapping) else {}
 
 
 def text_of(*values: object) -> str:

@@ -1,1 +1,1 @@
-"""All that knows Kafka: the publisher and its client."""
+"""All that knows Kafka: publishing, receiving, dead letters, topics."""

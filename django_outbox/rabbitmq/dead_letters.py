@@ -22,7 +22,6 @@ from django_outbox.consumers.dead_letters import (
     DeadLetter,
     Decision,
     Visit,
-    death_of,
     letter_of,
     text_of,
 )
@@ -59,6 +58,14 @@ _COUNT_TIMEOUT: Final = 2.0
 
 _NOT_FOUND: Final = 404
 _RESOURCE_LOCKED: Final = 405
+
+#: Why RabbitMQ dead-letters a message by itself.
+_BROKERS_REASONS: Final = {
+    "rejected": "rejected by its consumer",
+    "expired": "nobody took it in time",
+    "maxlen": "its queue was full",
+    "delivery_limit": "delivered too often: it may end its consumers",
+}
 
 
 class RabbitMQDeadLetters:
@@ -141,9 +148,7 @@ class RabbitMQDeadLetters:
                     visit.interruption = "another consumer of this queue has taken the rest"
                 chosen: list[tuple[Delivery, DeadLetter]] = []
                 for delivery in portion:
-                    letter = letter_of(
-                        delivery.properties, delivery.body, first_routing_key(delivery)
-                    )
+                    letter = _letter(delivery)
                     decision = decide(letter)
                     visit.seen += 1
                     if decision is Decision.DISCARD:
@@ -353,9 +358,28 @@ def _argument(value: str) -> int | bool | str:
     return int(value) if value.removeprefix("-").isdecimal() else value
 
 
+def _letter(delivery: Delivery) -> DeadLetter:
+    death = _death_of(delivery.headers)
+    return letter_of(
+        delivery.properties,
+        delivery.body,
+        first_routing_key(delivery),
+        reason=_BROKERS_REASONS.get(text_of(death.get("reason")), ""),
+        queue=death.get("queue"),
+        time=death.get("time"),
+    )
+
+
+def _death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:
+    """What RabbitMQ has noted when it last dead-lettered the message."""
+    deaths = headers.get("x-death")
+    last = deaths[0] if isinstance(deaths, list) and deaths else None
+    return last if isinstance(last, Mapping) else {}
+
+
 def _fresh_copy(delivery: Delivery, exchange: str, routing_key: str) -> Outgoing:
     """The message as it was before its first attempt."""
-    death = death_of(delivery.headers)
+    death = _death_of(delivery.headers)
     if keys := death.get("routing-keys"):
         # RabbitMQ has set it aside itself, under the name of its queue.
         first = text_of(death.get("exchange")), text_of(keys[0])
