@@ -81,7 +81,7 @@ class OutboxBackend(BaseTaskBackend):
         self.validate_task(task)
         if self._problems:
             raise ImproperlyConfiguredOutbox(" ".join(self._problems[0]))
-        return enqueue_task(self, task, args, kwargs)
+        return enqueue_task(self, task, args, kwargs, seal=self.seal)
 
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
         """What is known of a call. Raises ``TaskResultDoesNotExist`` where it was pruned, too."""

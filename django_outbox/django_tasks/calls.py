@@ -12,12 +12,13 @@ import socket
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
 from django.db import Error as DatabaseError
 from django.db import IntegrityError, router
 from django.tasks import signals, task_backends
+from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils.json import normalize_json
@@ -46,15 +47,15 @@ from django_outbox.producer import enqueue, uuid7
 from django_outbox.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.validation import json_text
 
-if TYPE_CHECKING:
-    from django_outbox.django_tasks import OutboxBackend, P, R
+P = ParamSpec("P")
+R = TypeVar("R")
 
 #: The consumer that runs tasks.
 CONSUMER: Final = "django-tasks"
 
 
 def enqueue_task(
-    backend: OutboxBackend, task: Task[P, R], args: Any, kwargs: Any
+    backend: BaseTaskBackend, task: Task[P, R], args: Any, kwargs: Any, *, seal: bool
 ) -> TaskResult[P, R]:
     """Write the call: in the current transaction, or else in one of its own."""
     __traceback_hide__ = True
@@ -62,7 +63,7 @@ def enqueue_task(
     arguments = normalize_json({"args": args, "kwargs": kwargs})
     database = database_for(outbox_alias())
     with nullcontext() if database.is_in_transaction else database.atomic():
-        if backend.seal:
+        if seal:
             arguments = _sealed(arguments, topic, message_id, "arguments", database.alias)
         payload = {
             "task": task.module_path,
