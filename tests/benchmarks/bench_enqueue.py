@@ -5,6 +5,7 @@
 
 - *with an event* over *without*: the time of a transaction that saves an invoice.
 - *the least*: the same with one prepared INSERT into a table of ids and payloads alone.
+- *libpq alone*: the same with the outbox's row, prepared, past Django's and psycopg's cursors and all checks.
 - *enqueue* over *by hand*: the time that each adds to that transaction. By hand is
   what enqueue is for, without its checks: a UUID, ``json.dumps``, and the same row by one INSERT.
 - *enqueue_many* over *unnest*: rows a second, against one INSERT of prepared arrays.
@@ -82,6 +83,11 @@ def at_least() -> None:
         cursor.execute("EXECUTE least (%s, %s)", (uuid4(), json.dumps(PAYLOAD)))
 
 
+def by_libpq() -> None:
+    values = [str(value).encode() for value in row()]
+    assert connection.connection.pgconn.exec_prepared(b"whole", values).ntuples == 1
+
+
 def by_enqueue() -> None:
     enqueue("invoice.issued", PAYLOAD, aggregate=("invoice", 4711), sequence=3)
 
@@ -104,11 +110,16 @@ def compare_one(transactions: int, rounds: int) -> None:
             "CREATE TABLE bare (id bigserial PRIMARY KEY, message_id uuid UNIQUE, payload jsonb)"
         )
         cursor.execute("PREPARE least AS INSERT INTO bare VALUES (DEFAULT, $1, $2) RETURNING id")
-    ways = (nothing, by_hand, by_enqueue, at_least)
+        numbered = INSERT % tuple(f"${number + 1}" for number in range(len(COLUMNS)))
+        cursor.execute(f"PREPARE whole AS {numbered} RETURNING id")
+    ways = (nothing, by_hand, by_enqueue, at_least, by_libpq)
     for work in ways:
         typical_time(work, 50)  # connects, and fills every cache there is
     times = [
-        {work: typical_time(work, transactions) for work in ways[turn % 4 :] + ways[: turn % 4]}
+        {
+            work: typical_time(work, transactions)
+            for work in ways[turn % len(ways) :] + ways[: turn % len(ways)]
+        }
         for turn in range(rounds)
     ]
     alone = statistics.median(each[nothing] for each in times)
@@ -119,6 +130,7 @@ def compare_one(transactions: int, rounds: int) -> None:
     for name, way in (
         ("an event", by_enqueue),
         ("an INSERT by hand", by_hand),
+        ("libpq alone", by_libpq),
         ("the least", at_least),
     ):
         report(f"with {name} / without, time", [each[way] / each[nothing] for each in times])
