@@ -61,7 +61,7 @@ def metrics_port(options: Mapping[str, Any]) -> Iterator[None]:
         yield
         return
     try:
-        from django_outbox.contrib.prometheus.server import metrics_server
+        from django_outbox.contrib.prometheus.metrics import metrics_server
     except ImportError as error:
         raise CommandError(
             f"--metrics-port needs prometheus_client ({error}):"

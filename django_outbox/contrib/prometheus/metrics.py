@@ -5,14 +5,21 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from time import monotonic, perf_counter
 from typing import Any, Final
 
 from django.dispatch import Signal
-from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import (
+    REGISTRY,
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    Histogram,
+    start_http_server,
+)
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.registry import Collector
@@ -367,3 +374,25 @@ def uninstall(registry: CollectorRegistry = REGISTRY) -> None:
     metrics.disconnect()
     if collector is not None:
         registry.unregister(collector)
+
+
+# An HTTP port for relays and consumers, which have no web server.
+
+
+@contextmanager
+def metrics_server(host: str, port: int) -> Iterator[int]:
+    """Serve ``/metrics`` while the block lasts; yields the port, chosen by the system for 0.
+
+    The metrics are turned on for as long, where they were not on before. Raises ``OSError`` where
+    the address cannot be had.
+    """
+    with ExitStack() as stack:
+        if install():
+            stack.callback(uninstall)
+        server, thread = start_http_server(port, host, REGISTRY)
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+            server.server_close()
+            thread.join()

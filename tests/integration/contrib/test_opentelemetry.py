@@ -20,8 +20,8 @@ from django_outbox.consumers.delivery import process_batch
 from django_outbox.consumers.inbox import process_once
 from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib import opentelemetry as outbox_tracing
+from django_outbox.contrib.opentelemetry import LINKS_PER_SPAN, SENT_BY
 from django_outbox.contrib.opentelemetry.apps import OpenTelemetryConfig
-from django_outbox.contrib.opentelemetry.tracing import LINKS_PER_SPAN, SENT_BY
 from django_outbox.messages import Message
 from django_outbox.observers import is_observed
 from django_outbox.producer import Event, enqueue_many

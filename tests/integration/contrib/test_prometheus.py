@@ -21,8 +21,7 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib import prometheus as outbox_metrics
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.contrib.prometheus.apps import PrometheusConfig
-from django_outbox.contrib.prometheus.metrics import topic_label
-from django_outbox.contrib.prometheus.server import metrics_server
+from django_outbox.contrib.prometheus.metrics import metrics_server, topic_label
 from django_outbox.event_types.registry import event_type, forget_event_type
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
