@@ -28,7 +28,7 @@ from django.views.decorators.debug import sensitive_variables
 from django_outbox.admin import actions, dashboard, dead_letters
 from django_outbox.admin.actions import ACTIONS, MessageAction
 from django_outbox.admin.audit import entries_of, note_each
-from django_outbox.admin.inbox import ReadOnlyAdmin
+from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.admin.lists import SECONDS, MessageList, query_string, split_aggregate
 from django_outbox.admin.payload import (
     has_personal,
