@@ -19,7 +19,9 @@ from django.utils.html import escape, format_html
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
+from django_outbox.encryption.conf import (
+    keyring_if_configured,
+)
 from django_outbox.encryption.crypto import WRAPPER, is_wrapper, member_kid
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
@@ -83,8 +85,7 @@ def _opened(topic: str, event_id: UUID | str, member: Member) -> SafeString:
     __traceback_hide__ = True
     if is_wrapper(member.value):
         try:
-            # Who only receives has no ring, but the keys that others exported.
-            ring = keyring() if DEFAULT in encryption_settings().providers else None
+            ring = keyring_if_configured()
             open_members([member], ring, topic, event_id)
         except EncryptionError as error:
             # The error's own text names places and keys, never values.

@@ -27,9 +27,6 @@ from django_outbox.encryption.keyrings import Key, blind_tag
 from django_outbox.encryption.normalisers import folds_case, normalise, pinned
 from django_outbox.encryption.queries import label_of
 
-#: What follows a tag in a stored value.
-_MARK = f"{crypto.BAR}{crypto.VERSION}."
-
 
 class _TagOfSavedRow(DeferredAttribute):
     """None before the row is saved: Django reads unique fields of unsaved rows in ``full_clean``."""
@@ -164,8 +161,8 @@ class _StrIndex(StrIndex):
 
 def _beginning_of(source: str) -> Case:
     """The tag in a stored value; NULL for a value without one (NULL, clear, not yet indexed)."""
-    head = _Substr(F(source), 1, crypto.TAG_LENGTH + len(_MARK))
-    bar = _StrIndex(head, Value(_MARK))
+    head = _Substr(F(source), 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
+    bar = _StrIndex(head, Value(crypto.AFTER_TAG))
     return Case(When(GreaterThan(bar, Value(1)), then=_Substr(head, Value(1), bar - Value(1))))
 
 

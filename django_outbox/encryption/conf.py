@@ -76,6 +76,11 @@ def keyring(name: str = DEFAULT) -> Keyring:
     return ring if ring is not None else _load(name)
 
 
+def keyring_if_configured() -> Keyring | None:
+    """The default ring; None in a service that has none, as one that only receives may."""
+    return keyring() if DEFAULT in encryption_settings().providers else None
+
+
 def topic_keys(topic: str) -> tuple[Key, ...]:
     """The keys of this topic that another service exported; none while its variable or file is not there.
 

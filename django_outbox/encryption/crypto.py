@@ -49,6 +49,8 @@ VERSION = "ob1"
 ALGORITHM = "g"
 PREFIX = f"{VERSION}.{ALGORITHM}."
 BAR = "|"
+#: What follows a blind-index tag in a stored value.
+AFTER_TAG = f"{BAR}{VERSION}."
 TAG_HEX_DIGITS = 32
 #: The longest ``<index kid>:<32 hex digits>``.
 TAG_LENGTH = KID_LENGTH + 1 + TAG_HEX_DIGITS

@@ -566,12 +566,12 @@ def _kids_in(raw: str) -> tuple[str, str]:
 
 
 def _head(stored: Any) -> Any:
-    return Substr(stored, 1, crypto.TAG_LENGTH + len(f"{crypto.BAR}{crypto.VERSION}."))
+    return Substr(stored, 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
 
 
 def _bar(stored: Any) -> Any:
     """Where the bar after a tag stands; 0 where there is none."""
-    return StrIndex(_head(stored), Value(f"{crypto.BAR}{crypto.VERSION}."))
+    return StrIndex(_head(stored), Value(crypto.AFTER_TAG))
 
 
 def _token(stored: Any) -> Any:

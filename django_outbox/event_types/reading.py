@@ -30,7 +30,8 @@ from django_outbox.event_types.registry import (
 )
 from django_outbox.event_types.schemas import Violation
 from django_outbox.event_types.sealed_member import SealedMember
-from django_outbox.event_types.sealing import Mark, open_members, sealed_members
+from django_outbox.event_types.sealing import open_members, sealed_members
+from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
 

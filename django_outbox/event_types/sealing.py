@@ -13,10 +13,9 @@ from typing import Any
 from uuid import UUID
 
 from django_outbox.encryption.conf import (
-    DEFAULT,
     INDEX,
-    encryption_settings,
     keyring,
+    keyring_if_configured,
     topic_keys,
 )
 from django_outbox.encryption.crypto import (
@@ -45,7 +44,7 @@ from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.routing import DJANGO_TASKS
 
-__all__ = ["Mark", "Member"]
+__all__ = ["Mark"]
 
 _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
@@ -146,7 +145,7 @@ def is_strange(member: Member, topic: str, message_id: UUID | str) -> bool:
         place = member_place(token)
         if place is None or place == member.place(topic, message_id):
             return False
-        ring = keyring() if DEFAULT in encryption_settings().providers else None
+        ring = keyring_if_configured()
         open_member(token, keyring=ring, topic_keys=topic_keys(place["topic"]), **place)
     except (UnknownKey, KeyDisabled, KeyDestroyed):
         return True  # A key that was given up here may have the same id.

@@ -37,7 +37,8 @@ from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Census, Failure, Step, Task
 from django_outbox.event_types.registry import all_event_types, find_event_type
-from django_outbox.event_types.sealing import Mark, Member, is_strange, sealed_members, tag_of
+from django_outbox.event_types.sealing import is_strange, sealed_members, tag_of
+from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.models import OutboxMessage, Status, TaskRun
 from django_outbox.validation import byte_length, json_text
 
