@@ -50,6 +50,26 @@ def database_errors_in_words() -> Iterator[None]:
         raise CommandError(f"The database does not let the command work now: {reason}") from error
 
 
+@contextmanager
+def outbox_errors_in_words() -> Iterator[None]:
+    """Raise ``CommandError`` with the text of an ``OutboxError``."""
+    try:
+        yield
+    except OutboxError as error:
+        raise CommandError(str(error)) from error
+
+
+@contextmanager
+def interruption_in_words() -> Iterator[None]:
+    """Raise ``CommandError`` after Ctrl-C, for a command that commits its work piece by piece."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        raise CommandError(
+            "Interrupted. What was done stays done.", returncode=INTERRUPTED
+        ) from None
+
+
 # The options by which people choose messages.
 
 _FILTERS = ("topic", "aggregate", "error", "since", "until", "message_ids", "correlation_id")
@@ -217,23 +237,20 @@ class ActionCommand(BaseCommand):
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         selection = selection_from(options, self.action.statuses)
-        try:
-            with ProgressLine(self.stderr, options["verbosity"]) as progress:
-                search = selection.search(
-                    self.takes(selection),
-                    is_tried=self.action.is_for_tried,
-                    on_window=progress.looked_through,
-                )
-                if options["dry_run"]:
-                    self._preview(selection, search, options)
-                    return
-                done = self.apply(search, progress, options)
-        except OutboxError as error:
-            raise CommandError(str(error)) from error
-        except KeyboardInterrupt:
-            raise CommandError(
-                "Interrupted. What was done stays done.", returncode=INTERRUPTED
-            ) from None
+        with (
+            outbox_errors_in_words(),
+            interruption_in_words(),
+            ProgressLine(self.stderr, options["verbosity"]) as progress,
+        ):
+            search = selection.search(
+                self.takes(selection),
+                is_tried=self.action.is_for_tried,
+                on_window=progress.looked_through,
+            )
+            if options["dry_run"]:
+                self._preview(selection, search, options)
+                return
+            done = self.apply(search, progress, options)
         if not done.changed and not done.in_flight:
             self._say_nothing_matches(selection, options)
             return

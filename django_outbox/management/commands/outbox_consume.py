@@ -8,10 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import CommandError
-
-from django_outbox.exceptions import OutboxError
 from django_outbox.logs import quiet_pika
+from django_outbox.management.arguments import outbox_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
@@ -71,26 +69,23 @@ class Command(ProcessCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         wanted = [name.strip() for name in options["consumers"].split(",") if name.strip()]
         parent: int | None = options["parent"]
-        try:
-            with _liveness(options["liveness_file"]) as on_turn:
-                receiver = receiver_for(
-                    options["queue"],
-                    wanted,
-                    options["prefetch"],
-                    publisher=options["publisher"],
-                    on_turn=on_turn,
-                )
-                names = ", ".join(consumer.name for consumer in receiver.consumers)
-                self.stderr.write(f"Receiving from {receiver.source} for {names}.")
-                with (
-                    console_log(self.stderr, options["verbosity"]),
-                    quiet_pika(),
-                    metrics_port(options),
-                    stop_on_signals() if parent is None else stop_with_parent(parent) as stop,
-                ):
-                    receiver.run(stop)
-        except OutboxError as error:
-            raise CommandError(str(error)) from error
+        with outbox_errors_in_words(), _liveness(options["liveness_file"]) as on_turn:
+            receiver = receiver_for(
+                options["queue"],
+                wanted,
+                options["prefetch"],
+                publisher=options["publisher"],
+                on_turn=on_turn,
+            )
+            names = ", ".join(consumer.name for consumer in receiver.consumers)
+            self.stderr.write(f"Receiving from {receiver.source} for {names}.")
+            with (
+                console_log(self.stderr, options["verbosity"]),
+                quiet_pika(),
+                metrics_port(options),
+                stop_on_signals() if parent is None else stop_with_parent(parent) as stop,
+            ):
+                receiver.run(stop)
 
 
 @contextmanager

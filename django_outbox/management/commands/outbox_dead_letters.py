@@ -12,12 +12,13 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.consumers.dead_letters import DeadLetter, DeadLetterStore, Decision
-from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
+from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import messages_in_words
 from django_outbox.management.arguments import (
-    INTERRUPTED,
     ProgressLine,
     add_shared_filters,
+    interruption_in_words,
+    outbox_errors_in_words,
 )
 from django_outbox.operations.dead_letters import (
     Found,
@@ -83,7 +84,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         selection = _selection(options)
-        try:
+        with outbox_errors_in_words(), interruption_in_words():
             store = dead_letters()
             queues = store.queues(options["queue"] or ())
             if not queues:
@@ -93,12 +94,6 @@ class Command(BaseCommand):
                 for queue in queues
                 if (problem := self._visit(store, queue, selection, options))
             ]
-        except OutboxError as error:
-            raise CommandError(str(error)) from error
-        except KeyboardInterrupt:
-            raise CommandError(
-                "Interrupted. What was done stays done.", returncode=INTERRUPTED
-            ) from None
         if not self._has_written and not failed:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
         if failed:

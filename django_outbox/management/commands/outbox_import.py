@@ -8,8 +8,12 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import import_string
 
-from django_outbox.exceptions import OutboxError
-from django_outbox.management.arguments import LEFT_ALONE, ProgressLine, database_errors_in_words
+from django_outbox.management.arguments import (
+    LEFT_ALONE,
+    ProgressLine,
+    database_errors_in_words,
+    outbox_errors_in_words,
+)
 from django_outbox.operations.import_rows import import_rows
 
 
@@ -33,11 +37,8 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         rows = _function(options["rows"])()
         event_of = _function(options["event"])
-        try:
-            with ProgressLine(self.stderr, options["verbosity"]) as progress:
-                done = import_rows(rows, event_of, progress)
-        except OutboxError as error:
-            raise CommandError(str(error)) from error
+        with outbox_errors_in_words(), ProgressLine(self.stderr, options["verbosity"]) as progress:
+            done = import_rows(rows, event_of, progress)
         self.stdout.write(f"Imported {done:,} rows of {rows.model._meta.label}.")
         if left := rows.count():
             raise CommandError(

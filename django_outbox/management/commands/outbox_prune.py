@@ -5,10 +5,12 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import BaseCommand
 
-from django_outbox.exceptions import OutboxError
-from django_outbox.management.arguments import database_errors_in_words
+from django_outbox.management.arguments import (
+    database_errors_in_words,
+    outbox_errors_in_words,
+)
 from django_outbox.operations.prune import Pruned, prune
 
 
@@ -25,10 +27,8 @@ class Command(BaseCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        try:
+        with outbox_errors_in_words():
             pruned = prune(max_seconds=options["max_seconds"], dry_run=options["dry_run"])
-        except OutboxError as error:
-            raise CommandError(str(error)) from error
         self.stdout.write(_report(pruned, "Due" if options["dry_run"] else "Deleted"))
         if pruned.partitions:
             verb = "are done with" if options["dry_run"] else "were dropped"
