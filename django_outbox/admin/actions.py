@@ -31,7 +31,7 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.changes import DISCARD, REPLAY, REQUEUE, Action, Changed, Messages
 from django_outbox.operations.selection import Selection
-from django_outbox.operations.states import State
+from django_outbox.operations.states import MessageState
 
 if TYPE_CHECKING:
     from django_outbox.admin.messages import OutboxMessageAdmin
@@ -55,7 +55,7 @@ class MessageAction:
     effect: Promise
     done: Promise
     """How many were changed."""
-    offered_on: frozenset[State]
+    offered_on: frozenset[MessageState]
     """The states of which a message's page offers it, and the list for everything that matches."""
 
     @property
@@ -100,7 +100,7 @@ ACTIONS = {
                 " for their next try have it now. Mend the cause first, or they fail again."
             ),
             ngettext_lazy("%d message requeued.", "%d messages requeued."),
-            frozenset({State.DEAD, State.RETRYING}),
+            frozenset({MessageState.DEAD, MessageState.RETRYING}),
         ),
         MessageAction(
             DISCARD,
@@ -110,7 +110,15 @@ ACTIONS = {
                 " goes on. The reason is kept with each message."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
-            frozenset({State.DEAD, State.READY, State.SCHEDULED, State.RETRYING, State.BLOCKED}),
+            frozenset(
+                {
+                    MessageState.DEAD,
+                    MessageState.READY,
+                    MessageState.SCHEDULED,
+                    MessageState.RETRYING,
+                    MessageState.BLOCKED,
+                }
+            ),
         ),
         MessageAction(
             REPLAY,
@@ -120,7 +128,7 @@ ACTIONS = {
                 " consumers with an inbox skip what they still remember. A Celery task runs again."
             ),
             ngettext_lazy("%d message replayed.", "%d messages replayed."),
-            frozenset({State.PUBLISHED}),
+            frozenset({MessageState.PUBLISHED}),
         ),
     )
 }
@@ -231,7 +239,7 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
 
 def command_for(action: MessageAction, selection: Selection) -> str:
     """The command that does the same to everything at once; empty where none chooses as the list does."""
-    if selection.state not in (State.DEAD, State.PUBLISHED):
+    if selection.state not in (MessageState.DEAD, MessageState.PUBLISHED):
         return ""
     if selection.index_tags or selection.after or selection.before:
         return ""

@@ -25,7 +25,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.models import Status
 from django_outbox.operations.changes import REQUEUE
 from django_outbox.operations.selection import Selection, every_message
-from django_outbox.operations.states import State, blocking_the_oldest, explain
+from django_outbox.operations.states import MessageState, blocking_the_oldest, explain
 from django_outbox.operations.stats import (
     Count,
     FailureGroup,
@@ -128,7 +128,7 @@ def advice(stats: Stats, alert_age: timedelta) -> list[Advice]:
     ]
 
 
-def _of_state(state: State, level: str, text: str, link: str) -> Advice:
+def _of_state(state: MessageState, level: str, text: str, link: str) -> Advice:
     return Advice(level, text, query_string(Selection(state=state)), link)
 
 
@@ -142,9 +142,9 @@ def _relays(stats: Stats) -> Iterator[Advice]:
             )
             yield Advice("warning", text % {"name": relay.name, "time": shown(relay.seen_at)})
         return
-    if not outbox_settings().routes.are_relayed and not stats.counts[State.READY].number:
+    if not outbox_settings().routes.are_relayed and not stats.counts[MessageState.READY].number:
         return
-    ready, retrying = stats.counts[State.READY], stats.counts[State.RETRYING]
+    ready, retrying = stats.counts[MessageState.READY], stats.counts[MessageState.RETRYING]
     waiting = Count(ready.number + retrying.number, ready.is_estimate or retrying.is_estimate)
     if not waiting.number:
         text = _(
@@ -179,14 +179,14 @@ def _brokers(stats: Stats) -> Iterator[Advice]:
 
 
 def _dead(stats: Stats) -> Iterator[Advice]:
-    dead = stats.counts[State.DEAD]
+    dead = stats.counts[MessageState.DEAD]
     if dead.number:
         text = ngettext(
             "%s dead message waits for you: mend the cause, then requeue or discard it.",
             "%s dead messages wait for you: mend the cause, then requeue or discard them.",
             dead.number,
         )
-        yield _of_state(State.DEAD, "error", text % dead, _("Look at them"))
+        yield _of_state(MessageState.DEAD, "error", text % dead, _("Look at them"))
 
 
 def _dead_letters(stats: Stats) -> Iterator[Advice]:
@@ -232,26 +232,26 @@ def _late(stats: Stats, alert_age: timedelta) -> Iterator[Advice]:
     text = _("The oldest due message has waited for %(time)s.") % time
     if any(relay.is_alive for relay in stats.relays) and not stats.broker_down:
         text += " " + _("The relays do not keep up, or do not take its topic.")
-    yield _of_state(State.READY, "warning", text, _("See what waits"))
+    yield _of_state(MessageState.READY, "warning", text, _("See what waits"))
 
 
 def _failing(stats: Stats) -> Iterator[Advice]:
-    retrying, blocked = stats.counts[State.RETRYING], stats.counts[State.BLOCKED]
+    retrying, blocked = stats.counts[MessageState.RETRYING], stats.counts[MessageState.BLOCKED]
     if retrying.number:
         text = ngettext(
             "%s message has failed and is being tried again.",
             "%s messages have failed and are being tried again.",
             retrying.number,
         )
-        yield _of_state(State.RETRYING, "warning", text % retrying, _("See why"))
+        yield _of_state(MessageState.RETRYING, "warning", text % retrying, _("See why"))
     # Where nothing has failed they wait for what is in flight, as it should be.
-    if blocked.number and (retrying.number or stats.counts[State.DEAD].number):
+    if blocked.number and (retrying.number or stats.counts[MessageState.DEAD].number):
         text = ngettext(
             "%s message waits for an earlier one of its aggregate.",
             "%s messages wait for an earlier one of their aggregate.",
             blocked.number,
         )
-        yield _of_state(State.BLOCKED, "warning", text % blocked, _("See which"))
+        yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("See which"))
 
 
 #: Between two refreshes of a page that somebody looks at.
@@ -289,8 +289,8 @@ def _respond(
                 "count": stats.counts[state],
                 "link": query_string(Selection(state=state)),
             }
-            for state in State
-            if state is not State.OTHER_KIND or stats.counts[state].number
+            for state in MessageState
+            if state is not MessageState.OTHER_KIND or stats.counts[state].number
         ],
         "oldest_due": None if stats.oldest_due is None else in_words(stats.oldest_due),
         "latency": stats.latency
@@ -307,7 +307,7 @@ def _respond(
 
 
 def _failure(stats: Stats, group: FailureGroup) -> dict[str, Any]:
-    state = State.DEAD if group.status == Status.DEAD else State.RETRYING
+    state = MessageState.DEAD if group.status == Status.DEAD else MessageState.RETRYING
     selection = Selection(state=state, topics=(group.topic,), error=group.error)
     return {
         "group": group,

@@ -19,7 +19,7 @@ from django_outbox.event_types.registry import all_event_types
 from django_outbox.models import OutboxMessageQuerySet, Status
 from django_outbox.operations.search import Match, rows_of_time
 from django_outbox.operations.selection import Selection
-from django_outbox.operations.states import State, with_state
+from django_outbox.operations.states import MessageState, with_state
 from django_outbox.operations.stats import COUNTED
 from django_outbox.routing import pattern_regex
 from django_outbox.times import local
@@ -74,7 +74,7 @@ def _row_field() -> forms.IntegerField:
 class FilterForm(forms.Form):
     """The query string of the list. Its times are in the current time zone."""
 
-    state = forms.ChoiceField(required=False, choices=[("", ""), *State.choices])
+    state = forms.ChoiceField(required=False, choices=[("", ""), *MessageState.choices])
     topic = forms.CharField(
         required=False,
         max_length=255,
@@ -106,7 +106,7 @@ class FilterForm(forms.Form):
         clean = self.cleaned_data
         aggregate_type, aggregate_id = split_aggregate(clean["aggregate"])
         return Selection(
-            state=State(clean["state"]) if clean["state"] else None,
+            state=MessageState(clean["state"]) if clean["state"] else None,
             topics=(clean["topic"],) if clean["topic"] else (),
             error=clean["error"],
             since=clean["since"],
@@ -176,7 +176,7 @@ def _as_input(moment: datetime | None) -> str:
 
 
 @dataclass(slots=True)
-class Found:
+class FoundMessages:
     """What was found in the time that a page has."""
 
     selection: Selection
@@ -188,7 +188,7 @@ class Found:
 
 def find(
     selection: Selection, among: OutboxMessageQuerySet, *conditions: Q, **limits: Any
-) -> Found:
+) -> FoundMessages:
     """Look for the selected messages that meet the conditions, as long as there is time.
 
     Where that ends before anything is found, and a time of creation is given, it goes on among the
@@ -207,8 +207,8 @@ def _find(
     among: OutboxMessageQuerySet,
     conditions: tuple[Q, ...],
     limits: dict[str, Any],
-) -> Found:
-    found = Found(selection, [], None)
+) -> FoundMessages:
+    found = FoundMessages(selection, [], None)
     for batch in selection.search(*conditions, among=among).batches(**limits):
         found.matches += batch.matches
         found.looked_to = batch.looked_to
@@ -228,7 +228,7 @@ def _is_indexed(selection: Selection) -> bool:
         or selection.until
         or selection.aggregate_id
         or selection.correlation_id
-        or selection.state in (State.BLOCKED, State.OTHER_KIND)
+        or selection.state in (MessageState.BLOCKED, MessageState.OTHER_KIND)
         or _is_part(selection)
     )
 
@@ -255,7 +255,7 @@ class MessageList(ChangeList):
 
     form: FilterForm
     selection: Selection
-    found: Found | None
+    found: FoundMessages | None
     """The messages, the newest first, where no index knows the list."""
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
@@ -322,7 +322,7 @@ class MessageList(ChangeList):
     @property
     def tabs(self) -> list[dict[str, Any]]:
         """A link for each state, which keeps the other filters."""
-        states: list[State | None] = [None, *State]
+        states: list[MessageState | None] = [None, *MessageState]
         return [
             {
                 "label": _("all") if state is None else state.label,

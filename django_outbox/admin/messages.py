@@ -44,7 +44,7 @@ from django_outbox.event_types.sealing import hide_arguments, tags_to_search
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import (
-    State,
+    MessageState,
     blocked_by,
     explain,
     state_of,
@@ -156,7 +156,7 @@ def _by_person(
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class TimelineEntry:
     """Something that happened, or that will."""
 
     at: datetime | None
@@ -166,70 +166,78 @@ class Event:
     """``good``, ``bad`` or empty; for the eye."""
 
 
-def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[Event]:
+def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[TimelineEntry]:
     """What is known, in the order of time; what has no time of its own comes before what is next.
 
     A row keeps the last attempt only: who made the ones before is in the relays' logs.
     """
     clock: datetime = message.clock  # type: ignore[attr-defined]  # annotated
-    past = [Event(message.created_at, _("Enqueued"), _("committed with its business transaction"))]
+    past = [
+        TimelineEntry(
+            message.created_at, _("Enqueued"), _("committed with its business transaction")
+        )
+    ]
     past += [
-        Event(entry.action_time, entry.get_change_message(), _by(entry), "person")
+        TimelineEntry(entry.action_time, entry.get_change_message(), _by(entry), "person")
         for entry in reversed(entries)
     ]
     if message.kind == Kind.DEBEZIUM:
         detail = _("Debezium publishes it, as soon as it has read the database's log so far")
-        past.append(Event(message.published_at, _("For Debezium"), detail))
+        past.append(TimelineEntry(message.published_at, _("For Debezium"), detail))
     elif message.published_at is not None:
         waited = in_words(message.published_at - message.created_at)
         detail = _("the broker confirmed it, %(time)s after it was enqueued") % {"time": waited}
-        past.append(Event(message.published_at, _("Published"), detail, "good"))
+        past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
     past.sort(key=lambda event: event.at or clock)
     return [*past, *_attempts(message), *_now(message, clock)]
 
 
-def _attempts(message: OutboxMessage) -> Iterator[Event]:
+def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
     # Before the last requeue there were others: a requeue forgets them.
     if message.attempts and message.published_at is None:
         title = ngettext("%d attempt", "%d attempts", message.attempts) % message.attempts
         by = _("the last one by %s") % message.leased_by if message.leased_by else ""
-        yield Event(None, title, by, "bad" if message.last_error else "")
+        yield TimelineEntry(None, title, by, "bad" if message.last_error else "")
 
 
-def _now(message: OutboxMessage, clock: datetime) -> Iterator[Event]:
+def _now(message: OutboxMessage, clock: datetime) -> Iterator[TimelineEntry]:
     due = message.available_at
     match state_of(message):
-        case State.IN_FLIGHT:
+        case MessageState.IN_FLIGHT:
             left = in_words((message.lease_expires_at or clock) - clock)
             detail = _("%(relay)s has it, for at most %(time)s more") % {
                 "relay": message.leased_by or "?",
                 "time": left,
             }
-            yield Event(message.lease_expires_at, _("In flight"), detail)
-        case State.DEAD:
-            yield Event(None, _("Dead"), _("nobody tries it any more until it is requeued"), "bad")
-        case State.DISCARDED:
-            yield Event(due, _("Discarded"), _("nobody will receive it"), "bad")
-        case State.BLOCKED:
-            yield Event(
+            yield TimelineEntry(message.lease_expires_at, _("In flight"), detail)
+        case MessageState.DEAD:
+            yield TimelineEntry(
+                None, _("Dead"), _("nobody tries it any more until it is requeued"), "bad"
+            )
+        case MessageState.DISCARDED:
+            yield TimelineEntry(due, _("Discarded"), _("nobody will receive it"), "bad")
+        case MessageState.BLOCKED:
+            yield TimelineEntry(
                 due, _("Blocked"), _("waits for an earlier message of its aggregate"), "bad"
             )
-        case State.OTHER_KIND:
+        case MessageState.OTHER_KIND:
             detail = _("relays of this version take no messages of the kind “%(kind)s”") % {
                 "kind": message.kind
             }
-            yield Event(due, _("For others"), detail)
-        case State.SCHEDULED:
-            yield Event(due, _("Scheduled"), _("in %(time)s") % {"time": in_words(due - clock)})
-        case State.RETRYING if due > clock:
+            yield TimelineEntry(due, _("For others"), detail)
+        case MessageState.SCHEDULED:
+            yield TimelineEntry(
+                due, _("Scheduled"), _("in %(time)s") % {"time": in_words(due - clock)}
+            )
+        case MessageState.RETRYING if due > clock:
             detail = _("in %(time)s") % {"time": in_words(due - clock)}
-            yield Event(due, _("Next attempt"), detail)
-        case State.READY | State.RETRYING:
+            yield TimelineEntry(due, _("Next attempt"), detail)
+        case MessageState.READY | MessageState.RETRYING:
             detail = _("for %(time)s: the next relay that has room takes it") % {
                 "time": in_words(clock - due)
             }
-            yield Event(due, _("Due"), detail)
-        case State.PUBLISHED:
+            yield TimelineEntry(due, _("Due"), detail)
+        case MessageState.PUBLISHED:
             pass
 
 
@@ -240,7 +248,7 @@ def _by(entry: LogEntry) -> str:
 # The page of one message: its life, its payload with personal members masked, and what it waits for.
 
 #: The states in which something can be done about the last error.
-_FAILED = (State.RETRYING, State.DEAD)
+_FAILED = (MessageState.RETRYING, MessageState.DEAD)
 
 
 def read(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
@@ -287,7 +295,7 @@ def respond(
         "can_reveal": admin.may(request, "reveal") and is_personal,
         "has_personal": is_personal,
         "behind": waiting_behind(message, among) if holds_others else None,
-        "blocked_by": blocked_by(message, among) if state is State.BLOCKED else None,
+        "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
         "actions": admin.actions_on(request, state),
         "aggregate_link": message.aggregate_id and admin.list_address(_aggregate_query(message)),
         "correlation_link": message.correlation_id
@@ -393,7 +401,7 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
 
     # Who may what -----------------------------------------------------------------------------------
 
-    def actions_on(self, request: HttpRequest, state: State | None) -> list[MessageAction]:
+    def actions_on(self, request: HttpRequest, state: MessageState | None) -> list[MessageAction]:
         """What the user may do to messages of this state."""
         return [
             action
@@ -441,11 +449,11 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
         """What counts in the message's state: since when it is due, or when it is tried next."""
         clock = message.clock  # type: ignore[attr-defined]  # annotated
         match state_of(message):
-            case State.PUBLISHED:
+            case MessageState.PUBLISHED:
                 words, moment = _("published %(time)s ago"), message.published_at
-            case State.DEAD | State.DISCARDED:
+            case MessageState.DEAD | MessageState.DISCARDED:
                 words, moment = _("enqueued %(time)s ago"), message.created_at
-            case State.IN_FLIGHT:
+            case MessageState.IN_FLIGHT:
                 words, moment = _("leased for %(time)s more"), message.lease_expires_at
             case _ if message.available_at > clock:
                 words, moment = _("due in %(time)s"), message.available_at

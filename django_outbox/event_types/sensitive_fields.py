@@ -111,7 +111,7 @@ class SensitiveFields:
     def __init__(self, schema: Schema) -> None:
         self._schema: Schema = _copied(schema)
         self._refuse_documents_within()
-        self._positions: dict[frozenset[int], _Position] = {}
+        self._positions: dict[frozenset[int], _PayloadPosition] = {}
         self._root = self.position([self._schema])
         self._reached = {id(node) for node in self.reachable([self._schema], _OF_ANYTHING)}
         self._refuse_marks_without_effect()
@@ -181,7 +181,7 @@ class SensitiveFields:
 
     # The schema as a graph, whose nodes are its objects.
 
-    def position(self, described: list[Any]) -> _Position:
+    def position(self, described: list[Any]) -> _PayloadPosition:
         """The position in payloads that these nodes describe together.
 
         Kept, since payloads are walked at each enqueue. Their number depends on the schema, not on the
@@ -190,7 +190,7 @@ class SensitiveFields:
         key = frozenset(map(id, described))
         found = self._positions.get(key)
         if found is None:
-            found = self._positions[key] = _Position(self, described)
+            found = self._positions[key] = _PayloadPosition(self, described)
         return found
 
     def reachable(self, nodes: Iterable[Any], keywords: Iterable[str]) -> list[Schema]:
@@ -205,7 +205,7 @@ class SensitiveFields:
                 waiting += [self._resolve(str(node[key])) for key in REFERENCES if key in node]
         return list(found.values())
 
-    def _along(self, pointer: str) -> Iterator[_Position]:
+    def _along(self, pointer: str) -> Iterator[_PayloadPosition]:
         position = self._root
         for step in pointer.split("/")[1:]:
             name = unescape_step(step)
@@ -285,7 +285,7 @@ class SensitiveFields:
             waiting += [(f"{shown}/{step}", below) for step, below in position.below()]
 
 
-class _Position:
+class _PayloadPosition:
     """A position in payloads, with all nodes of the schema that describe it."""
 
     def __init__(self, fields: SensitiveFields, described: list[Any]) -> None:
@@ -294,8 +294,8 @@ class _Position:
         self._nodes = fields.reachable(described, _OF_THE_VALUE)
         # A tuple: a mark in a set would be hashed, in Python, at each step of each payload.
         self.marks = _marks(self._nodes)
-        self._members: dict[str, _Position] = {}
-        self._items: dict[int, _Position] = {}
+        self._members: dict[str, _PayloadPosition] = {}
+        self._items: dict[int, _PayloadPosition] = {}
 
     @cached_property
     def marks_below(self) -> tuple[Mark, ...]:
@@ -319,7 +319,7 @@ class _Position:
         """Whether the schema names this member."""
         return name in self._names
 
-    def member(self, name: str) -> _Position:
+    def member(self, name: str) -> _PayloadPosition:
         """The position of the member of this name."""
         found = self._members.get(name)
         if found is None:
@@ -328,7 +328,7 @@ class _Position:
                 self._members[name] = found
         return found
 
-    def item(self, index: int) -> _Position:
+    def item(self, index: int) -> _PayloadPosition:
         """The position of the item at this index."""
         index = min(index, self._leading)  # beyond prefixItems one item is like the other
         found = self._items.get(index)
@@ -356,7 +356,7 @@ class _Position:
             )
         return found
 
-    def below(self) -> Iterator[tuple[str, _Position]]:
+    def below(self) -> Iterator[tuple[str, _PayloadPosition]]:
         """The positions one step further down, each with that step as errors show it."""
         yield from ((escape_step(name), self.member(name)) for name in self._names)
         yield from ((str(index), self.item(index)) for index in range(self._leading + 1))
@@ -374,7 +374,7 @@ def _marks(nodes: Iterable[Schema]) -> tuple[Mark, ...]:
 
 
 def _walk(
-    position: _Position, value: Any, pointer: str, shown: str, mark: Mark
+    position: _PayloadPosition, value: Any, pointer: str, shown: str, mark: Mark
 ) -> Iterator[Member]:
     """``shown``: the pointer, without names that the schema does not give."""
     __traceback_hide__ = True

@@ -152,7 +152,7 @@ def once_outside(
         raise ValueError("lease must be longer than the call can take.")
     alias = using or router.db_for_write(ExternalCall)
     message_id = _stored_id(alias, message.identified(), name)
-    return _Reservation(alias, message_id, name, lease).make(call, look_up)
+    return _CallReservation(alias, message_id, name, lease).make(call, look_up)
 
 
 def _stored_id(alias: str, message: Message, name: str) -> UUID:
@@ -176,7 +176,7 @@ def idempotency_key(message_id: UUID, name: str) -> str:
     return str(uuid5(message_id, name) if name else message_id)
 
 
-class _Reservation:
+class _CallReservation:
     """One worker's lease on one call, fenced by a token."""
 
     def __init__(self, alias: str, message_id: UUID, name: str, lease: timedelta) -> None:

@@ -208,12 +208,12 @@ LEFT_ALONE = 3
 #: The exit status after Ctrl-C, as shells have it.
 INTERRUPTED = 130
 #: Lines that --dry-run shows of what the messages are.
-_KINDS = 10
+_GROUPS = 10
 #: Seconds between two lines of progress where the output is no terminal.
 _PROGRESS = 10.0
 
 
-class Kind(NamedTuple):
+class MessageGroup(NamedTuple):
     """What tells messages apart for people."""
 
     status: str
@@ -272,12 +272,14 @@ class ActionCommand(BaseCommand):
         """Do it to what is found."""
         return self.action.apply(search, reason=options.get("reason", ""), progress=progress)
 
-    def kinds(self, found: Counter[Kind], options: dict[str, Any]) -> Counter[Kind]:
+    def groups(
+        self, found: Counter[MessageGroup], options: dict[str, Any]
+    ) -> Counter[MessageGroup]:
         """How many of the messages that were found would be changed, by what they are."""
         return found
 
     def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
-        found: Counter[Kind] = Counter()
+        found: Counter[MessageGroup] = Counter()
         in_flight = 0
         for batch in search.batches():
             for match in batch.matches:
@@ -285,14 +287,14 @@ class ActionCommand(BaseCommand):
                     in_flight += 1
                 else:
                     error = match.error.partition("\n")[0].strip()
-                    found[Kind(match.status, match.topic, error)] += 1
+                    found[MessageGroup(match.status, match.topic, error)] += 1
         if not found and not in_flight:
             self._say_nothing_matches(selection, options)
             return
-        kinds = self.kinds(found, options)
-        number = messages_in_words(kinds.total())
+        groups = self.groups(found, options)
+        number = messages_in_words(groups.total())
         self.stdout.write(f"Would {self.action.name} {number} ({selection.describe()}).")
-        for line in _largest(kinds):
+        for line in _largest(groups):
             self.stdout.write(line)
         if in_flight:
             self.stdout.write(
@@ -345,11 +347,11 @@ class ProgressLine:
             self._stream.write(f"{text} so far.")
 
 
-def _largest(kinds: Counter[Kind]) -> Iterator[str]:
+def _largest(groups: Counter[MessageGroup]) -> Iterator[str]:
     """The largest groups of one status, topic and error, and how many others there are."""
-    largest = sorted(kinds.items(), key=lambda each: (-each[1], each[0]))
-    for (status, topic, error), number in largest[:_KINDS]:
+    largest = sorted(groups.items(), key=lambda each: (-each[1], each[0]))
+    for (status, topic, error), number in largest[:_GROUPS]:
         yield f"{number:>10,}  {status:<9}  {topic}  {error}".rstrip()
-    if others := largest[_KINDS:]:
+    if others := largest[_GROUPS:]:
         number = sum(number for _, number in others)
         yield f"{number:>10,}  of {len(others):,} other kinds"

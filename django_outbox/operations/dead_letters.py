@@ -76,7 +76,7 @@ def is_selected(letter: DeadLetter, selection: Selection) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class FoundLetters:
     """The letters of one queue that a selection chooses."""
 
     queue: str
@@ -92,7 +92,7 @@ class Found:
 
 def find(
     store: DeadLetterStore, queue: str, selection: Selection, *, with_bodies: bool = False
-) -> Found:
+) -> FoundLetters:
     """Look among the first ``SHOWN`` letters of the queue; for named ones, among all."""
     letters: list[DeadLetter] = []
 
@@ -102,7 +102,7 @@ def find(
         return Decision.KEEP
 
     visit = store.visit(queue, note, None if selection.message_ids else SHOWN)
-    return Found(queue, tuple(letters), visit)
+    return FoundLetters(queue, tuple(letters), visit)
 
 
 def change(

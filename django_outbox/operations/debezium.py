@@ -44,7 +44,7 @@ _UNROUTED = "outbox:"
 
 
 @dataclass(frozen=True, slots=True)
-class Destination:
+class ConnectorTarget:
     """Where the routes have Debezium publish to, and what Debezium Server is told of it."""
 
     prefix: str
@@ -59,7 +59,7 @@ class Destination:
         return bool(self.topics)
 
 
-def destination() -> Destination:
+def destination() -> ConnectorTarget:
     """The publisher of the routes that Debezium publishes.
 
     Raises ``ImproperlyConfiguredOutbox`` where there is none, or Debezium cannot do what it does.
@@ -82,7 +82,7 @@ def destination() -> Destination:
     )
 
 
-def _to_rabbitmq(alias: str, config: PublisherConfig) -> Destination:
+def _to_rabbitmq(alias: str, config: PublisherConfig) -> ConnectorTarget:
     read, problems = rabbitmq.read_options(alias, config.options)
     if problems:
         raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
@@ -100,10 +100,10 @@ def _to_rabbitmq(alias: str, config: PublisherConfig) -> Destination:
     if address.tls:
         checked = ("ssl.enabled", "ssl.validate.server.certificate", "ssl.verify.hostname")
         sink |= {f"rabbitmq.connection.{name}": "true" for name in checked}
-    return Destination("ce-", {}, sink)
+    return ConnectorTarget("ce-", {}, sink)
 
 
-def _to_kafka(alias: str, config: PublisherConfig, routes: Routes) -> Destination:
+def _to_kafka(alias: str, config: PublisherConfig, routes: Routes) -> ConnectorTarget:
     read, problems = kafka.read_options(alias, config.options)
     if read is None:
         raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
@@ -121,10 +121,10 @@ def _to_kafka(alias: str, config: PublisherConfig, routes: Routes) -> Destinatio
     if mechanism := read.config.get("sasl.mechanism", read.config.get("sasl.mechanisms")):
         sink["kafka.producer.sasl.mechanism"] = str(mechanism)
         sink["kafka.producer.sasl.jaas.config"] = "${BROKER_JAAS_CONFIG}"
-    return Destination(PREFIX, read.topics, sink)
+    return ConnectorTarget(PREFIX, read.topics, sink)
 
 
-def connect_json(log: Log, to: Destination) -> str:
+def connect_json(log: Log, to: ConnectorTarget) -> str:
     """The connector as Kafka Connect takes it, by POST to ``/connectors``."""
     history: dict[str, str] = {}
     if "publication.name" not in log.connector:
@@ -144,7 +144,7 @@ def connect_json(log: Log, to: Destination) -> str:
     return json.dumps({"name": log.name, "config": config}, indent=2, ensure_ascii=False)
 
 
-def server_properties(log: Log, to: Destination) -> str:
+def server_properties(log: Log, to: ConnectorTarget) -> str:
     """The ``application.properties`` of Debezium Server."""
     source = {
         **log.connector,
@@ -169,7 +169,7 @@ def server_properties(log: Log, to: Destination) -> str:
     return "\n".join(f"{name}={value}".replace("\\", "\\\\") for name, value in properties.items())
 
 
-def _transforms(to: Destination) -> dict[str, str]:
+def _transforms(to: ConnectorTarget) -> dict[str, str]:
     placement = ",".join(
         f"{column}:header:{to.prefix}{name}"
         for column, names in _ATTRIBUTES.items()

@@ -50,7 +50,7 @@ class Match(NamedTuple):
     is_in_flight: int
 
 
-class Batch(NamedTuple):
+class QueryResult(NamedTuple):
     """What one statement has found, in the order of the ids."""
 
     matches: list[Match]
@@ -59,7 +59,7 @@ class Batch(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class IndexRows:
     """The rows of one index among which messages are looked for."""
 
     rows: OutboxMessageQuerySet
@@ -86,7 +86,7 @@ class Search:
     """A search for messages. Nothing is read before it is iterated, and never more than a window is held."""
 
     wanted: OutboxMessageQuerySet
-    sources: Sequence[Source] = ()
+    sources: Sequence[IndexRows] = ()
     """They hold all that is wanted; none: it can be anywhere in the table."""
     after: int = 0
     """Only rows with a higher id."""
@@ -97,7 +97,7 @@ class Search:
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
-    ) -> Iterator[Batch]:
+    ) -> Iterator[QueryResult]:
         """What is found. Ends early at ``most`` messages, and begins no window after so many seconds."""
         until = None if seconds is None else monotonic() + seconds
         wanted = self.wanted.filter(_between(self.after, self.before))
@@ -107,9 +107,9 @@ class Search:
             found = _read(window, wanted, newest_first=newest_first, most=most)
             matches = [match for match in found if match.id not in known]
             if most is not None and len(found) >= most:
-                yield Batch(matches, found[-1].id)
+                yield QueryResult(matches, found[-1].id)
                 return
-            yield Batch(matches, window.end)
+            yield QueryResult(matches, window.end)
             most = None if most is None else most - len(matches)
             if window.end is None:
                 # Where a window of the table follows, it holds these once more.
@@ -148,7 +148,9 @@ class Search:
                 return
         # Along the index where it goes by id, else along the primary key of the whole table.
         is_along_index = len(self.sources) == 1 and self.sources[0].is_by_id
-        source = self.sources[0] if is_along_index else Source(OutboxMessage.objects.using(alias))
+        source = (
+            self.sources[0] if is_along_index else IndexRows(OutboxMessage.objects.using(alias))
+        )
         sign = "-" if newest_first else ""
         order = [f"{sign}{name}" for name in (*source.order, "id")]
         after, before = self.after, self.before

@@ -16,8 +16,8 @@ from django.utils.translation import gettext as _
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.search import Search, Source
-from django_outbox.operations.states import State
+from django_outbox.operations.search import IndexRows, Search
+from django_outbox.operations.states import MessageState
 from django_outbox.routing import pattern_regex
 from django_outbox.times import local
 
@@ -33,7 +33,7 @@ class Selection:
 
     statuses: frozenset[Status] = frozenset()
     """Empty: whatever the status."""
-    state: State | None = None
+    state: MessageState | None = None
     """Finer than a status."""
     topics: tuple[str, ...] = ()
     """Patterns, as in routes; one of them has to match."""
@@ -134,11 +134,11 @@ class Selection:
             if value := getattr(self, name):
                 yield Q(**{name: value})
 
-    def _sources(self, messages: OutboxMessageQuerySet, *, is_tried: bool) -> list[Source]:
+    def _sources(self, messages: OutboxMessageQuerySet, *, is_tried: bool) -> list[IndexRows]:
         """The rows of indexes that hold all selected messages; none where only the whole table does."""
         if self.message_ids:
             rows = messages.filter(message_id__in=self.message_ids)
-            return [Source(rows, ("message_id",), is_by_id=False)]
+            return [IndexRows(rows, ("message_id",), is_by_id=False)]
         statuses = self.statuses or ({self.state.status} if self.state else set(Status))
         names = [name for name in ("aggregate_id", "correlation_id") if getattr(self, name)]
         if names:
@@ -147,27 +147,29 @@ class Selection:
             settled = messages.exclude(status=Status.PENDING)
             for name in names:
                 settled = settled.filter(**{name: getattr(self, name)}).exclude(**{name: ""})
-            sources = [Source(settled)] if statuses - {Status.PENDING} else []
+            sources = [IndexRows(settled)] if statuses - {Status.PENDING} else []
             return [*sources, self._pending(messages)] if Status.PENDING in statuses else sources
         if self.index_tags:
-            return [Source(messages.filter(index_tag__in=self.index_tags))]
+            return [IndexRows(messages.filter(index_tag__in=self.index_tags))]
         if Status.PUBLISHED in statuses:
             return []
         return [
             self._pending(messages, is_tried=is_tried)
             if status is Status.PENDING
             # Only published rows have a time. Said once more, the index gives the others by their ids.
-            else Source(messages.filter(status=status, published_at=None), State.DEAD.index_order)
+            else IndexRows(
+                messages.filter(status=status, published_at=None), MessageState.DEAD.index_order
+            )
             for status in sorted(statuses)
         ]
 
-    def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> Source:
+    def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> IndexRows:
         pending, state = messages.pending(), self.state
-        if is_tried or state in (State.RETRYING, State.IN_FLIGHT):
+        if is_tried or state in (MessageState.RETRYING, MessageState.IN_FLIGHT):
             tried = pending.filter(attempts__gt=0)
-            return Source(tried, State.RETRYING.index_order, is_by_id=False)
-        if state is State.READY:
+            return IndexRows(tried, MessageState.RETRYING.index_order, is_by_id=False)
+        if state is MessageState.READY:
             pending = pending.filter(available_at__lte=DatabaseNow())
-        elif state is State.SCHEDULED:
+        elif state is MessageState.SCHEDULED:
             pending = pending.filter(available_at__gt=DatabaseNow())
-        return Source(pending, State.READY.index_order, is_by_id=False)
+        return IndexRows(pending, MessageState.READY.index_order, is_by_id=False)

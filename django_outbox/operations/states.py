@@ -16,7 +16,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
 
 
-class State(TextChoices):
+class MessageState(TextChoices):
     """Derived from status, due time, attempts, lease and order; the glossary has the words."""
 
     READY = "ready", pgettext_lazy("message", "ready")
@@ -46,29 +46,29 @@ class State(TextChoices):
             return ("published_at",)
         # Few among many pending ones, and mostly due after them: walking along the due times would pass
         # all of the others first.
-        is_tried = self in (State.RETRYING, State.IN_FLIGHT)
+        is_tried = self in (MessageState.RETRYING, MessageState.IN_FLIGHT)
         return ("aggregate_type", "aggregate_id") if is_tried else ("available_at",)
 
     def messages(self, messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
         """Those of the messages that are in this state."""
         found = cast("OutboxMessageQuerySet", getattr(messages, self.value)())
         # Only published rows have a time. Said once more, the index gives the others by their ids.
-        is_set_aside = self in (State.DEAD, State.DISCARDED)
+        is_set_aside = self in (MessageState.DEAD, MessageState.DISCARDED)
         return found.filter(published_at=None) if is_set_aside else found
 
 
-_SETTLED = (State.DEAD, State.PUBLISHED, State.DISCARDED)
+_SETTLED = (MessageState.DEAD, MessageState.PUBLISHED, MessageState.DISCARDED)
 #: At most 52 characters: outbox_stats writes them into the last column of its table.
-_MEANINGS: dict[State, Promise] = {
-    State.READY: _("Due, never tried: the next free relay takes it."),
-    State.SCHEDULED: _("Due later, never tried."),
-    State.RETRYING: _("Failed. Tried again when due, or once requeued."),
-    State.IN_FLIGHT: _("A relay is publishing it."),
-    State.BLOCKED: _("Waits for an earlier message of its aggregate."),
-    State.OTHER_KIND: _("For others: this project's relays leave it alone."),
-    State.DEAD: _("Given up: requeue it, or discard it."),
-    State.PUBLISHED: _("The broker has taken it, or Debezium publishes it."),
-    State.DISCARDED: _("Set aside, or expired: nobody receives it."),
+_MEANINGS: dict[MessageState, Promise] = {
+    MessageState.READY: _("Due, never tried: the next free relay takes it."),
+    MessageState.SCHEDULED: _("Due later, never tried."),
+    MessageState.RETRYING: _("Failed. Tried again when due, or once requeued."),
+    MessageState.IN_FLIGHT: _("A relay is publishing it."),
+    MessageState.BLOCKED: _("Waits for an earlier message of its aggregate."),
+    MessageState.OTHER_KIND: _("For others: this project's relays leave it alone."),
+    MessageState.DEAD: _("Given up: requeue it, or discard it."),
+    MessageState.PUBLISHED: _("The broker has taken it, or Debezium publishes it."),
+    MessageState.DISCARDED: _("Set aside, or expired: nobody receives it."),
 }
 
 
@@ -78,20 +78,20 @@ def with_state(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
     return messages.annotate(clock=DatabaseNow(), is_blocked=blocked)
 
 
-def state_of(message: OutboxMessage) -> State:
+def state_of(message: OutboxMessage) -> MessageState:
     """The state of one message, read by ``with_state``."""
     if message.status != Status.PENDING:
-        return State(message.status)
+        return MessageState(message.status)
     clock = message.clock  # type: ignore[attr-defined]  # annotated
     if message.lease_expires_at is not None and message.lease_expires_at > clock:
-        return State.IN_FLIGHT
+        return MessageState.IN_FLIGHT
     if message.kind not in outbox_settings().routes.kinds:
-        return State.OTHER_KIND
+        return MessageState.OTHER_KIND
     if message.is_blocked:  # type: ignore[attr-defined]  # annotated
-        return State.BLOCKED
+        return MessageState.BLOCKED
     if message.attempts:
-        return State.RETRYING
-    return State.SCHEDULED if message.available_at > clock else State.READY
+        return MessageState.RETRYING
+    return MessageState.SCHEDULED if message.available_at > clock else MessageState.READY
 
 
 # The queue of an aggregate: its messages go out one after the other.
@@ -101,7 +101,7 @@ COUNTED_AMONG = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
+class Successors:
     """How many pending messages of an aggregate come after one."""
 
     number: int
@@ -109,7 +109,7 @@ class Waiting:
     """More messages are pending than were looked through: at least so many."""
 
 
-def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Waiting | None:
+def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Successors | None:
     """The later pending messages of the same aggregate; None where the message has none."""
     if not message.aggregate_id:
         return None
@@ -119,7 +119,7 @@ def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> W
         aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id, id__gt=message.pk
     )
     found = first.aggregate(number=Count("pk", filter=later), among=Count("pk"))
-    return Waiting(found["number"], found["among"] > COUNTED_AMONG)
+    return Successors(found["number"], found["among"] > COUNTED_AMONG)
 
 
 def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> OutboxMessage | None:
@@ -136,7 +136,9 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
         found = others.dead().exclude(aggregate_id="").order_by("aggregate_id", "id")
         dead = next((each for each in found.iterator(100) if each.topic in blocking_topics), None)
     # In the order of the index of tried ones: for the id alone MySQL walks along the primary key.
-    tried = others.pending().filter(attempts__gt=0).order_by(*State.RETRYING.index_order, "id")
+    tried = (
+        others.pending().filter(attempts__gt=0).order_by(*MessageState.RETRYING.index_order, "id")
+    )
     if message.attempts:
         # One that was tried itself waits for earlier ones only, as the claim has it.
         tried = tried.filter(id__lt=message.pk)
@@ -155,10 +157,10 @@ def blocking_the_oldest(messages: OutboxMessageQuerySet) -> OutboxMessage | None
     """The failed message that blocks the one that has been due for longest; None: none does."""
     known = with_state(messages.defer("payload", "headers"))
     oldest = known.due().order_by("available_at", "id").first()
-    if oldest is None or state_of(oldest) is not State.BLOCKED:
+    if oldest is None or state_of(oldest) is not MessageState.BLOCKED:
         return None
     first = blocked_by(oldest, known)
-    return None if first is None or state_of(first) is State.IN_FLIGHT else first
+    return None if first is None or state_of(first) is MessageState.IN_FLIGHT else first
 
 
 # What an error of a relay means to the person on call, and what can be done about it.

@@ -29,7 +29,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.calls import unresolved_calls
 from django_outbox.operations.dead_letters import count_dead_letters
-from django_outbox.operations.states import State
+from django_outbox.operations.states import MessageState
 from django_outbox.routing import Kind
 
 __all__ = [
@@ -76,8 +76,8 @@ def count_messages(
     # the table where there are none.
     states: dict[str, _Query] = {
         state.value: state.messages(messages).order_by(*state.index_order)
-        for state in State
-        if state not in (State.BLOCKED, State.OTHER_KIND)
+        for state in MessageState
+        if state not in (MessageState.BLOCKED, MessageState.OTHER_KIND)
     }
     waiting = messages.pending().order_by("available_at", "id")
     kinds = outbox_settings().routes.kinds
@@ -144,12 +144,12 @@ class FailureGroup:
 
 def failure_groups(messages: OutboxMessageQuerySet) -> tuple[FailureGroup, ...]:
     """The largest groups, at most ``GROUPS`` of them."""
-    groups = [*_groups(messages, State.DEAD), *_groups(messages, State.RETRYING)]
+    groups = [*_groups(messages, MessageState.DEAD), *_groups(messages, MessageState.RETRYING)]
     groups.sort(key=lambda group: -group.count)
     return tuple(groups[:GROUPS])
 
 
-def _groups(messages: OutboxMessageQuerySet, state: State) -> Iterator[FailureGroup]:
+def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[FailureGroup]:
     connection = connections[messages.db]
     rows = (
         state.messages(messages)
@@ -495,7 +495,7 @@ def _seconds(duration: timedelta | None) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class HealthLimits:
     """What is still well."""
 
     max_age: timedelta
@@ -516,7 +516,7 @@ class Trouble:
     text: str
 
 
-def troubles(stats: Stats, limits: Limits) -> list[Trouble]:
+def troubles(stats: Stats, limits: HealthLimits) -> list[Trouble]:
     """What is wrong; empty where nothing is."""
     return list(_troubles(stats, limits))
 
@@ -532,7 +532,7 @@ def is_too_old(age: timedelta | None, limit: timedelta) -> bool:
     return age is not None and age > limit
 
 
-def _troubles(stats: Stats, limits: Limits) -> Iterator[Trouble]:
+def _troubles(stats: Stats, limits: HealthLimits) -> Iterator[Trouble]:
     if stats.oldest_due is not None and is_too_old(stats.oldest_due, limits.max_age):
         yield Trouble(
             "too_old",

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_outbox import enqueue
-from django_outbox.operations.states import State
+from django_outbox.operations.states import MessageState
 from tests.support.plants import Plant, plant
 from tests.support.workers import Workers, workers
 from tests.testapp.models import LedgerEntry
@@ -35,7 +35,7 @@ def run(command: str) -> str:
 def test_every_state_is_shown_with_its_meaning() -> None:
     shown = PAGE.partition("\nFailures\n")[0]
     rows = re.findall(r"^ +[\d,+]+  ([a-z ]+?) {2,}(.+)$", shown, re.M)
-    assert rows == [(state.label, state.meaning) for state in State]
+    assert rows == [(state.label, state.meaning) for state in MessageState]
 
 
 def test_dead_letters_are_seen_put_back_to_work_and_discarded(

@@ -14,7 +14,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions, temporary_connection
 from django_outbox.operations.stats import (
-    Limits,
+    HealthLimits,
     Stats,
     Trouble,
     collect_stats,
@@ -33,7 +33,7 @@ def state_and_troubles(
     alias = database or outbox_alias()
     if max_age is None:
         max_age = outbox_settings().alert_age
-    limits = Limits(max_age, max_dead, require_relay)
+    limits = HealthLimits(max_age, max_dead, require_relay)
     try:
         with temporary_connection(alias):
             stats = collect_stats(database=alias)

@@ -21,7 +21,7 @@ from django_outbox.management.arguments import (
     outbox_errors_in_words,
 )
 from django_outbox.operations.dead_letters import (
-    Found,
+    FoundLetters,
     change,
     content,
     dead_letters,
@@ -163,7 +163,7 @@ def _moment(given: datetime | timedelta | None) -> datetime | None:
     return datetime.now(UTC) - given if isinstance(given, timedelta) else given
 
 
-def _list(found: Found, named: int) -> Iterator[str]:
+def _list(found: FoundLetters, named: int) -> Iterator[str]:
     """The letters by topic and reason, the largest groups first, the oldest letters of each by name."""
     visit, number = found.visit, len(found.letters)
     among = f" among the first {visit.seen:,} of {visit.total:,}" if found.is_cut else ""

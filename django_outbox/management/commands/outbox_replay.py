@@ -9,7 +9,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q
 
-from django_outbox.management.arguments import ActionCommand, Kind
+from django_outbox.management.arguments import ActionCommand, MessageGroup
 from django_outbox.operations.changes import REPLAY, Changed, Progress
 from django_outbox.operations.replay_to_consumer import destination_of, replay_to_consumer
 from django_outbox.operations.search import Search
@@ -61,12 +61,16 @@ class Command(ActionCommand):
         self._say_not_taken(sent.not_taken, name)
         return Changed(sent.sent)
 
-    def kinds(self, found: Counter[Kind], options: dict[str, Any]) -> Counter[Kind]:
+    def groups(
+        self, found: Counter[MessageGroup], options: dict[str, Any]
+    ) -> Counter[MessageGroup]:
         name, queue = options["new_consumer"], options["queue"]
         if not name:
             return found
         with destination_of(name, queue) as destination:
-            taken = Counter({kind: n for kind, n in found.items() if destination.takes(kind.topic)})
+            taken = Counter(
+                {group: n for group, n in found.items() if destination.takes(group.topic)}
+            )
         self._say_not_taken(found.total() - taken.total(), name)
         return taken
 

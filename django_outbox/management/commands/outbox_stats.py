@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from django_outbox.databases.clock import as_utc
 from django_outbox.management.arguments import database_errors_in_words
-from django_outbox.operations.states import State, explain
+from django_outbox.operations.states import MessageState, explain
 from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats, collect_stats, is_too_old
 from django_outbox.times import duration, spoken
 
@@ -124,7 +124,7 @@ def _head(stats: Stats) -> Iterator[str]:
 
 
 def _counts(stats: Stats) -> Iterator[str]:
-    for state in State:
+    for state in MessageState:
         yield f"{stats.counts[state]!s:>14}  {state.label:<10}  {state.meaning}"
 
 

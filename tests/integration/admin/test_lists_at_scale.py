@@ -17,7 +17,7 @@ from django_outbox.admin import lists
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
 from django_outbox.operations import search, states
-from django_outbox.operations.states import State
+from django_outbox.operations.states import MessageState
 from tests.integration.admin.conftest import LIST
 from tests.support.bulk_rows import fill, text
 
@@ -86,7 +86,7 @@ def crowd(published: int, dead: int, pending: int) -> None:
 
 
 def look_at_every_list(client: Client, most: int) -> None:
-    tabs = ["", *(f"state={state}" for state in State)]
+    tabs = ["", *(f"state={state}" for state in MessageState)]
     queries = ["&".join(parts) for parts in itertools.product(tabs, [*FILTERS, *SEARCHES])]
     for query in queries:
         with reads() as statements:
@@ -99,7 +99,7 @@ def look_at_every_list(client: Client, most: int) -> None:
 
 def look_at_the_rest(client: Client, most: int) -> None:
     """The pages of messages, the dashboard, the search, and the confirmation of everything."""
-    for state in State:
+    for state in MessageState:
         message = state.messages(OutboxMessage.objects.all()).order_by("-id").first()
         if message is None:
             continue
