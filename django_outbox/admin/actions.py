@@ -24,7 +24,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
-from django_outbox.admin.audit import note_each, note_everything
+from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.lists import find, query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.exceptions import OutboxError
@@ -275,7 +275,7 @@ def _number(text: object) -> int:
     return number
 
 
-def act(admin: OutboxMessageAdmin, request: HttpRequest, name: str) -> HttpResponse:
+def action_page(admin: OutboxMessageAdmin, request: HttpRequest, name: str) -> HttpResponse:
     """Ask, or, where the answer has come with a reason, do it. Only by POST."""
     if name not in ACTIONS:
         raise Http404
@@ -284,11 +284,11 @@ def act(admin: OutboxMessageAdmin, request: HttpRequest, name: str) -> HttpRespo
         return HttpResponseRedirect(admin.list_address())
     form = ReasonForm(request.POST) if "confirmed" in request.POST else None
     if form is None or not form.is_valid():
-        return ask(admin, request, ACTIONS[name], form)
-    return _do(admin, request, ACTIONS[name], form.cleaned_data["reason"])
+        return confirmation_page(admin, request, ACTIONS[name], form)
+    return _apply(admin, request, ACTIONS[name], form.cleaned_data["reason"])
 
 
-def ask(
+def confirmation_page(
     admin: OutboxMessageAdmin,
     request: HttpRequest,
     action: MessageAction,
@@ -316,17 +316,17 @@ def ask(
     return admin.respond(request, "confirm.html", context)
 
 
-def _do(
+def _apply(
     admin: OutboxMessageAdmin, request: HttpRequest, action: MessageAction, reason: str
 ) -> HttpResponse:
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
     if chosen.selection is None:
         taken = among.filter(action.takes_now, pk__in=chosen.ids).order_by("id")
-        note_each(request, list(taken), str(action.title), reason)
+        audit_rows(request, list(taken), str(action.title), reason)
     else:
         which = _("everything that matches: %s") % chosen.selection.describe()
-        note_everything(request, which, str(action.title), reason)
+        audit_selection(request, which, str(action.title), reason)
     back = _back(admin, request, chosen)
     try:
         done = action.action.apply(chosen.messages(action, among), reason=reason)

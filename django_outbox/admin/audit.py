@@ -24,7 +24,7 @@ logger = logging.getLogger("django_outbox.admin.actions")
 _OBJECT_NAME_LENGTH: Final = 200
 
 
-def note_each(
+def audit_rows(
     request: HttpRequest,
     rows: Sequence[OutboxMessage] | Sequence[ExternalCall],
     what: str,
@@ -46,7 +46,7 @@ def note_each(
         )
 
 
-def note_everything(request: HttpRequest, which: str, what: str, reason: str = "") -> None:
+def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "") -> None:
     """One entry for all messages that match a filter, which may be very many, or for letters in a queue.
 
     The process's log has the entry's number in place of the filter, which may name a person's aggregate.

@@ -16,7 +16,7 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.actions import ReasonForm, chosen_ids
-from django_outbox.admin.audit import note_each
+from django_outbox.admin.audit import audit_rows
 from django_outbox.admin.inbox import ByMessageId
 from django_outbox.idempotency.calls import idempotency_key
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
@@ -114,7 +114,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
 
     def get_urls(self) -> list[URLPattern]:
         """Django's, and before them the page that asks what became of calls."""
-        return [self.extra_path("resolve/", ask, "resolve"), *super().get_urls()]
+        return [self.extra_path("resolve/", resolve_page, "resolve"), *super().get_urls()]
 
     def change_view(
         self,
@@ -160,10 +160,10 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     @admin.action(description=_("Say what became of selected…"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
         """Asks first."""
-        return ask(self, request, queryset)
+        return resolve_page(self, request, queryset)
 
 
-def ask(
+def resolve_page(
     admin: ExternalCallAdmin, request: HttpRequest, chosen: ExternalCallQuerySet | None = None
 ) -> HttpResponse:
     """The page that asks what became of calls; where the answer has come with a reason, note and store it."""
@@ -189,7 +189,7 @@ def ask(
     took_effect = form.cleaned_data["effect"] == "yes"
     reason, outcome = form.cleaned_data["reason"], form.cleaned_data.get("outcome")
     what = gettext("It took effect") if took_effect else gettext("It had no effect")
-    note_each(request, calls, what, reason)
+    audit_rows(request, calls, what, reason)
     number = resolve(chosen, took_effect=took_effect, outcome=outcome, reason=reason)
     words = ngettext(
         "%d call resolved. Now replay its message: the consumer goes on from there.",

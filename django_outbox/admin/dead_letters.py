@@ -19,9 +19,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_outbox.admin.actions import ReasonForm
-from django_outbox.admin.audit import note_everything
+from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.lists import FilterForm
-from django_outbox.admin.payload import masked_payload, revealed_payload
+from django_outbox.admin.payload import masked_html, revealed_html
 from django_outbox.consumers.dead_letters import DeadLetterStore, Decision
 from django_outbox.encryption.masking import MASK
 from django_outbox.exceptions import OutboxError
@@ -97,9 +97,9 @@ def page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
             if queue not in queues:
                 raise Http404
             if revealed:
-                _note_reveal(admin, request, queue, letter_id)
+                _audit_reveal(admin, request, queue, letter_id)
             elif request.method == "POST":
-                return _act(admin, request, store, queue)
+                return _apply(admin, request, store, queue)
             if letter_id:
                 selection = replace(selection, message_ids=(letter_id,))
             # The way to the other queues, also where this one cannot be looked at.
@@ -120,15 +120,15 @@ def page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
 
 
 def _masked(message: Message) -> str:
-    return masked_payload(message.topic, message.payload)
+    return masked_html(message.topic, message.payload)
 
 
 def _revealed(message: Message) -> str:
     __traceback_hide__ = True
-    return revealed_payload(message.topic, message.payload, message.canonical_event_id)
+    return revealed_html(message.topic, message.payload, message.canonical_event_id)
 
 
-def _note_reveal(
+def _audit_reveal(
     admin: OutboxMessageAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
 ) -> None:
     """Note down who is about to see what is personal in a letter."""
@@ -136,10 +136,10 @@ def _note_reveal(
         raise PermissionDenied
     if letter_id is None:
         raise BadRequest("which letter?")
-    note_everything(request, f"{queue}: {letter_id}", _("Personal data revealed"))
+    audit_selection(request, f"{queue}: {letter_id}", _("Personal data revealed"))
 
 
-def _act(
+def _apply(
     admin: OutboxMessageAdmin, request: HttpRequest, store: DeadLetterStore, queue: str
 ) -> HttpResponse:
     """Note down who does what to which letters, and why; then do it."""
@@ -158,7 +158,7 @@ def _act(
     except ValueError:
         raise BadRequest("not the id of a letter") from None
     which = f"{queue}: {', '.join(chosen)}"
-    note_everything(request, which, str(action.title), form.cleaned_data["reason"])
+    audit_selection(request, which, str(action.title), form.cleaned_data["reason"])
     visit = change(store, queue, selection, action.decision)
     done = visit.requeued + visit.discarded
     admin.message_user(request, action.done % done, messages.SUCCESS if done else messages.WARNING)

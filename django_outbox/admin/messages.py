@@ -27,14 +27,14 @@ from django.views.decorators.debug import sensitive_variables
 
 from django_outbox.admin import actions, dashboard, dead_letters
 from django_outbox.admin.actions import ACTIONS, MessageAction
-from django_outbox.admin.audit import entries_of, note_each
+from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.admin.lists import SECONDS, MessageList, query_string, split_aggregate
 from django_outbox.admin.payload import (
     has_personal,
-    masked_payload,
+    masked_html,
     pretty,
-    revealed_payload,
+    revealed_html,
 )
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.exceptions import EncryptionError
@@ -287,9 +287,9 @@ def respond(
         "timeline": timeline(message, entries_of(message)),
         # Elsewhere the error is history, and the advice on it would be wrong.
         "explanation": explain(message.last_error) if state in _FAILED else "",
-        "payload": revealed_payload(topic, payload, message.message_id)
+        "payload": revealed_html(topic, payload, message.message_id)
         if revealed
-        else masked_payload(topic, payload),
+        else masked_html(topic, payload),
         "headers": pretty(message.headers) if message.headers else "",
         "is_revealed": revealed,
         "can_reveal": admin.may(request, "reveal") and is_personal,
@@ -314,7 +314,7 @@ def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResp
     message = read(admin.get_queryset(request), str(pk))
     if message is None:
         raise Http404
-    note_each(request, [message], _("Personal data revealed"))
+    audit_rows(request, [message], _("Personal data revealed"))
     return respond(admin, request, message, {}, revealed=True)
 
 
@@ -394,7 +394,7 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
             self.extra_path("dashboard/panel/", dashboard.panel, "panel"),
             self.extra_path("dead-letters/", dead_letters.page, "dead_letters"),
             self.extra_path("search/", search_page, "search"),
-            self.extra_path("act/<slug:name>/", actions.act, "act"),
+            self.extra_path("act/<slug:name>/", actions.action_page, "act"),
             self.extra_path("<int:pk>/reveal/", reveal, "reveal"),
             *super().get_urls(),
         ]
@@ -476,14 +476,14 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
     @admin.action(description=gettext_lazy("Requeue selected…"), permissions=["requeue"])
     def requeue_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
         """Asks first."""
-        return actions.ask(self, request, ACTIONS["requeue"])
+        return actions.confirmation_page(self, request, ACTIONS["requeue"])
 
     @admin.action(description=gettext_lazy("Discard selected…"), permissions=["discard"])
     def discard_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
         """Asks first."""
-        return actions.ask(self, request, ACTIONS["discard"])
+        return actions.confirmation_page(self, request, ACTIONS["discard"])
 
     @admin.action(description=gettext_lazy("Replay selected…"), permissions=["replay"])
     def replay_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
         """Asks first."""
-        return actions.ask(self, request, ACTIONS["replay"])
+        return actions.confirmation_page(self, request, ACTIONS["replay"])

@@ -32,12 +32,12 @@ from django_outbox.event_types.sensitive_fields import Member
 SHOWN = 100_000
 
 
-def masked_payload(topic: str, payload: Any) -> SafeString:
+def masked_html(topic: str, payload: Any) -> SafeString:
     """The payload without anything personal."""
     return _rendered(topic, payload, _masked)
 
 
-def revealed_payload(topic: str, payload: Any, event_id: UUID | str) -> SafeString:
+def revealed_html(topic: str, payload: Any, event_id: UUID | str) -> SafeString:
     """The payload with its personal members opened: for who may see them, and never to be cached."""
     return _rendered(topic, payload, partial(_opened, topic, event_id))
 

@@ -20,14 +20,14 @@ __all__ = ["register_checks"]
 
 _Check: TypeAlias = Callable[..., Iterable[CheckMessage]]
 
-_OF_THE_CODE: tuple[_Check, ...] = (
+_ALWAYS: tuple[_Check, ...] = (
     settings.check_settings,
     settings.check_environment,
     settings.check_consumers,
     settings.check_personal_members,
     settings.check_tasks,
 )
-_OF_THE_SETTINGS: tuple[_Check, ...] = (
+_WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     settings.check_publishers,
     settings.check_lease,
     settings.check_archive,
@@ -40,7 +40,7 @@ _OF_THE_SETTINGS: tuple[_Check, ...] = (
     databases.check_database,
     databases.check_business_models,
 )
-_OF_A_DEPLOYMENT: tuple[_Check, ...] = (
+_FOR_DEPLOYMENT: tuple[_Check, ...] = (
     settings.check_publishers_for_production,
     settings.check_relay_of_its_own,
     settings.check_retention,
@@ -52,21 +52,21 @@ _OF_A_DEPLOYMENT: tuple[_Check, ...] = (
 
 def register_checks() -> None:
     """Called once the apps are ready."""
-    for check in _OF_THE_CODE:
+    for check in _ALWAYS:
         checks.register(check, "django_outbox")
-    for check in _OF_THE_SETTINGS:
-        checks.register(_with_right_settings(check), "django_outbox")
-    for check in _OF_A_DEPLOYMENT:
-        checks.register(_with_right_settings(check), "django_outbox", deploy=True)
+    for check in _WITH_VALID_SETTINGS:
+        checks.register(_if_settings_are_valid(check), "django_outbox")
+    for check in _FOR_DEPLOYMENT:
+        checks.register(_if_settings_are_valid(check), "django_outbox", deploy=True)
     # Without a tag of ours: asked for by a tag, Django 6.1 runs it though no database is named.
-    checks.register(_with_right_settings(databases.check_server), checks.Tags.database)
-    operation = _with_right_settings(databases.check_operation)
+    checks.register(_if_settings_are_valid(databases.check_server), checks.Tags.database)
+    operation = _if_settings_are_valid(databases.check_operation)
     checks.register(operation, checks.Tags.database, deploy=True)
 
 
 # Cached: the apps may be made ready more than once, and Django registers the same function only once.
 @cache
-def _with_right_settings(
+def _if_settings_are_valid(
     check: _Check,
 ) -> Callable[..., list[CheckMessage]]:
     """The check, which says nothing while the settings are wrong: ``check_settings`` says why."""

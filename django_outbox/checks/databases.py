@@ -321,7 +321,7 @@ def _vacuum(alias: str) -> Iterator[CheckMessage]:
         # Sessions of other users are seen only by a superuser or a member of pg_read_all_stats.
         cursor.execute(_HOLDERS, [f"{outbox_settings().alert_age.total_seconds()} seconds"])
         for pid, age, application in cursor.fetchall():
-            yield vacuum_held_back(pid, timedelta(seconds=float(age)), application)
+            yield vacuum_blocked(pid, timedelta(seconds=float(age)), application)
 
 
 def _is_rarely_vacuumed(options: list[str]) -> bool:
@@ -358,7 +358,7 @@ def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
     )
 
 
-def vacuum_held_back(pid: int, age: timedelta, application: str) -> checks.Warning:
+def vacuum_blocked(pid: int, age: timedelta, application: str) -> checks.Warning:
     named = f" ({application})" if application else ""
     return checks.Warning(
         f"The session {pid}{named} has been idle in a transaction for {_spoken(age)}: no dead row that"

@@ -196,7 +196,7 @@ class BlindExact(Lookup):
     def as_sql(self, compiler: Any, connection: Any) -> Any:
         """The index column among the tags of the value under every active index key."""
         __traceback_hide__ = True
-        field, tags, clear = self._asked(connection.alias)
+        field, tags, clear = self._search_terms(connection.alias)
         name, name_params = compiler.compile(field.blind_index.get_col(self.lhs.alias))
         sql = f"{name} IN ({_placeholders(tags)})"
         params = [*name_params, *tags]
@@ -213,7 +213,7 @@ class BlindExact(Lookup):
     def as_mql(self, compiler: Any, connection: Any, as_expr: bool = False) -> Any:
         """The same for django-mongodb-backend."""
         __traceback_hide__ = True
-        field, tags, clear = self._asked(connection.alias)
+        field, tags, clear = self._search_terms(connection.alias)
         either: list[dict[str, Any]] = []
         for column, texts in ((field.blind_index.get_col(self.lhs.alias), tags), (self.lhs, clear)):
             if not texts:
@@ -225,7 +225,7 @@ class BlindExact(Lookup):
                 either.append({name: {"$in": texts, "$type": "string"}})
         return {"$or": either}
 
-    def _asked(self, using: str) -> tuple[Any, list[str], list[str]]:
+    def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
         """The field, the tags that are looked for, and the values too while some may be clear."""
         __traceback_hide__ = True
         column = self.lhs

@@ -55,12 +55,12 @@ def install() -> None:
 
 
 def _watch(connection: Any, **_: Any) -> None:
-    if _tell_without_values not in connection.execute_wrappers:
+    if _execute_with_masked_errors not in connection.execute_wrappers:
         # The first is the outermost, and stays where execute_wrapper() takes back the last.
-        connection.execute_wrappers.insert(0, _tell_without_values)
+        connection.execute_wrappers.insert(0, _execute_with_masked_errors)
 
 
-def _tell_without_values(
+def _execute_with_masked_errors(
     execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Mapping[str, Any]
 ) -> Any:
     __traceback_hide__ = True

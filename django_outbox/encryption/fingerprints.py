@@ -31,7 +31,7 @@ CANARY = "canary"
 #: Seconds for which a key that was found right is used without another look.
 KNOWN_FOR = 60.0
 #: The same after a look that could not be had.
-_PUT_OFF = 5.0
+_RETRY_AFTER = 5.0
 
 #: (database, ring, kid, fingerprint) that were compared and found right in this process, and when to
 #: look again (monotonic seconds).
@@ -84,7 +84,7 @@ def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
 
 def known_fingerprints(using: str) -> dict[tuple[str, str], KeyFingerprint]:
     """Every fingerprint recorded beside the data of this database, by ring and kid."""
-    rows = KeyFingerprint.objects.using(_home(using))
+    rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     return {(row.ring, row.kid): row for row in rows.order_by("ring", "kid")}
 
 
@@ -151,7 +151,7 @@ def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
 
     Retired keys go on opening and searching. Raises ``WrongKey`` where the id belongs to another key.
     """
-    rows = KeyFingerprint.objects.using(_home(using))
+    rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     canary = "" if key.state is KeyState.DESTROYED else _canary(key, ring)
     row, _ = rows.get_or_create(
         ring=ring.name,
@@ -166,7 +166,7 @@ def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
 
 def unmark_destroyed(ring: Keyring, key: Key, using: str) -> None:
     """Let the key be used again: it was not given up after all."""
-    rows = KeyFingerprint.objects.using(_home(using))
+    rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     rows.filter(ring=ring.name, kid=key.kid, fingerprint=key.fingerprint).update(destroyed_at=None)
 
 
@@ -199,18 +199,18 @@ def record_after_migrate(*, using: str, **kwargs: Any) -> None:
 
 
 def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
-    home = _home(using)
+    home = _fingerprints_alias(using)
     use = (using, ring.name, key.kid, key.fingerprint)
     if _seen_with.get(use) is connections[home].run_on_commit:
         return
     now = time.monotonic()
-    was_right = use in _verified
-    if was_right:
+    was_verified = use in _verified
+    if was_verified:
         if _is_in_test_case(home):
             _verified[use] = now + KNOWN_FOR
             return
         # Before the look: neither other threads nor the next value of a loop need to look too.
-        _verified[use] = now + _PUT_OFF
+        _verified[use] = now + _RETRY_AFTER
     try:
         row = KeyFingerprint.objects.using(home).filter(ring=ring.name, kid=key.kid).first()
         if row is None:
@@ -219,7 +219,7 @@ def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
                 row = _record(ring, key, home)
                 _uncommitted.add(use)
     except Error as error:
-        if was_right:
+        if was_verified:
             return  # An aborted transaction, or no database: what is sealed now is not written.
         if not is_missing_table(error):
             raise  # A lost connection or a deadlock: the caller knows what to do about those.
@@ -293,7 +293,7 @@ def _committed(use: _Use) -> None:
     _verified[use] = time.monotonic() + KNOWN_FOR
 
 
-def _home(using: str) -> str:
+def _fingerprints_alias(using: str) -> str:
     """The database of the fingerprints for values on ``using``: the same, unless routed away."""
     if router.allow_migrate_model(using, KeyFingerprint):
         return using

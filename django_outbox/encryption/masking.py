@@ -175,7 +175,7 @@ class MaskingField(_FormField):
 
     _is_unreadable = False
     #: The value of a row that could not be read when its form was made, and can be by now.
-    _as_it_was: Any = None
+    _unchanged_value: Any = None
 
     def get_bound_field(self, form: Any, field_name: str) -> Any:
         """Django asks here for each form, before it renders or cleans."""
@@ -189,7 +189,7 @@ class MaskingField(_FormField):
             and not instance._state.adding
             and form.data.get(form.add_prefix(field_name)) == MASK
         ):
-            self._as_it_was = initial() if callable(initial) else initial
+            self._unchanged_value = initial() if callable(initial) else initial
             # The field's own may make something else of the mask: a checkbox makes True.
             self.widget = MaskInput()
         return super().get_bound_field(form, field_name)
@@ -214,15 +214,15 @@ class MaskingField(_FormField):
             return value
         if self._is_unreadable and value == MASK:
             return SentMask(value)
-        if self._as_it_was is not None and value == MASK:
-            return self._as_it_was
+        if self._unchanged_value is not None and value == MASK:
+            return self._unchanged_value
         return super().clean(value)
 
     def has_changed(self, initial: Any, data: Any) -> bool:
         """Whether another value was filled in."""
         if isinstance(initial, StoredValue):
             return not self.disabled and data != MASK
-        if self._as_it_was is not None and data == MASK:
+        if self._unchanged_value is not None and data == MASK:
             return False
         return super().has_changed(initial, data)
 

@@ -193,14 +193,14 @@ def _is_replica(alias: str) -> bool:
     mirrored = connection.settings_dict["TEST"].get("MIRROR")
     if mirrored and _identity(mirrored) != _identity(alias):
         return True
-    question = {
+    probe = {
         "postgresql": "SELECT pg_is_in_recovery()",
         "mysql": "SELECT @@GLOBAL.read_only",
     }.get(connection.vendor)
-    if question is None:
+    if probe is None:
         return False
     with connection.cursor() as cursor:
-        cursor.execute(question)
+        cursor.execute(probe)
         # MariaDB answers by a word from version 12 on.
         return cursor.fetchone()[0] not in (0, "OFF")
 
@@ -252,20 +252,20 @@ def reencrypt(
     source: Source, task: Task, report: Callable[[Step], None] = lambda step: None
 ) -> Result:
     """Give every value of the source the primary key. ``report`` hears of each batch."""
-    outcome = Result()
+    result = Result()
     for _ in range(1 if task.dry_run else _MOST_PASSES):
         moved = 0
-        outcome.failures.clear()
+        result.failures.clear()
         for step in _steps(source, task):
             moved += step.changed + step.raced
-            outcome.changed += step.changed
-            outcome.raced += step.raced
-            outcome.failures |= {failure.pk: failure.reason for failure in step.failures}
+            result.changed += step.changed
+            result.raced += step.raced
+            result.failures |= {failure.pk: failure.reason for failure in step.failures}
             report(step)
-        outcome.left = source.remaining(task)
-        if not outcome.left or not moved:
+        result.left = source.remaining(task)
+        if not result.left or not moved:
             break
-    return outcome
+    return result
 
 
 def _steps(source: Source, task: Task) -> Iterator[Step]:

@@ -67,7 +67,7 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
         return payload
     try:
         return write(payload, is_protected)
-    except _Misplaced as error:
+    except _UnprotectedSecret as error:
         reason = str(error)
     except Exception as error:
         # Whatever a library or a serializer of the project's raises may quote the value.
@@ -79,7 +79,7 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
     raise ValueError(reason)
 
 
-class _Misplaced(ValueError):
+class _UnprotectedSecret(ValueError):
     """A secret stands where nothing protects it."""
 
 
@@ -326,19 +326,21 @@ class _Revealing:
             if shown not in (_MASK if value else "", str(clear)):
                 return shown  # A serializer of the project's says what is written.
             if not self._is_protected(pointer):
-                raise _Misplaced(_UNPROTECTED)
+                raise _UnprotectedSecret(_UNPROTECTED)
             return self.written(value, pointer)
         if isinstance(shown, dict | list) and _has_length(clear) and len(shown) == len(clear):
             steps = shown.items() if isinstance(shown, dict) else enumerate(shown)
             members = clear.values() if isinstance(clear, dict) else clear
             if isinstance(clear, dict) and any(map(_is_secret, clear)):
-                raise _Misplaced("a pydantic secret is the name of a member: names are not sealed.")
+                raise _UnprotectedSecret(
+                    "a pydantic secret is the name of a member: names are not sealed."
+                )
             for (step, below), member in zip(list(steps), members, strict=True):
                 if type(member) not in _PLAIN:
                     where = f"{pointer}/{escape_step(str(step))}"
                     shown[step] = self._reveal(below, member, where)
         elif _MASK in str(shown) and _holds_secret(clear):
-            raise _Misplaced(_UNPROTECTED)
+            raise _UnprotectedSecret(_UNPROTECTED)
         return shown
 
 

@@ -36,7 +36,7 @@ from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, U
 from django_outbox.messages import Message, json_fault, read_json
 
 #: What no retry will change; a missing or disabled key may yet be put in place.
-_HOPELESS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
+_PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
 #: Has the form of a sealed member.
 _ANY_SEALED = wrap("x.x.x.x.x")
 
@@ -142,7 +142,7 @@ def _check_and_open(received: EventType, message: Message, payload: Any, open_se
     try:
         if not open_members(members, ring, message.topic, message.canonical_event_id, other_source):
             return False
-    except _HOPELESS as error:
+    except _PERMANENT_ERRORS as error:
         # The error's own text names places and keys, never values.
         reason = f"{type(error).__name__}: {error}"
         raise InvalidReceivedPayload(message.topic, received.version, reason) from None

@@ -199,13 +199,13 @@ class _CallReservation:
         if found and found.state != CallState.FAILED:  # nobody knows how it ended
             if look_up is None:
                 raise OutcomeUnknown(_TOOK_EFFECT if self.took_effect else "")
-            answer = self._ask(look_up)
+            answer = self._look_up(look_up)
             if isinstance(answer, Found):
                 return self._succeeded(answer.outcome)
             self._renew()
         return self._succeeded(self._call(call))
 
-    def _ask(self, look_up: LookUp) -> Found | NotMade:
+    def _look_up(self, look_up: LookUp) -> Found | NotMade:
         try:
             answer = look_up(self.key)
             if not isinstance(answer, Found | NotMade):
@@ -304,10 +304,10 @@ class _CallReservation:
         if (written := _as_json(outcome)) is not None:
             text, read = written
             for stored in (read, {_AS_TEXT: text}) if _is_plain(read) else ({_AS_TEXT: text},):
-                refusal = self._store(stored)
-                if refusal is None:
+                error_class = self._store(stored)
+                if error_class is None:
                     return read
-                error = refusal(
+                error = error_class(
                     "The call was made, but the database did not take its outcome. Return only the"
                     " parts that later deliveries need."
                 )
@@ -330,7 +330,7 @@ class _CallReservation:
                     )
                 return None
             except DatabaseError as error:
-                refusal = type(error)
+                error_class = type(error)
             if database_answers(self.alias):
                 tries -= 1
             elif time.monotonic() < until:
@@ -338,7 +338,7 @@ class _CallReservation:
             else:
                 tries = 0
             if not tries:
-                return refusal
+                return error_class
 
     def _finish(self, state: CallState, error: str) -> None:
         held = self._rows().filter(lease_token=self.token)

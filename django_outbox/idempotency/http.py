@@ -184,7 +184,7 @@ class Reservation:
             kept -= _OF_THE_BODY
         headers = {name: value for name, value in response.items() if name.lower() in kept}
         try:
-            stored = self._ours().update(
+            stored = self._reserved_row().update(
                 status_code=response.status_code,
                 headers=headers,
                 body=body,
@@ -200,9 +200,9 @@ class Reservation:
     def release(self) -> None:
         """Give the key back: the request may be made again. Where that fails, the lease runs out."""
         with suppress(DatabaseError):
-            self._ours().delete()
+            self._reserved_row().delete()
 
-    def _ours(self) -> QuerySet[StoredResponse]:
+    def _reserved_row(self) -> QuerySet[StoredResponse]:
         rows = StoredResponse.objects.using(self.alias)
         return rows.filter(key_digest=self.key_digest, lease_token=self.token)
 
@@ -389,7 +389,7 @@ async def _answer_async(
         response = call()
         return await response if inspect.isawaitable(response) else response
 
-    if _passes_by(request, policy) and not _wants_transaction(policy.using, is_atomic):
+    if _is_exempt(request, policy) and not _wants_transaction(policy.using, is_atomic):
         response: HttpResponseBase = await awaited()
         return response
     return await sync_to_async(_answer)(request, async_to_sync(awaited), policy, is_atomic)
@@ -398,7 +398,7 @@ async def _answer_async(
 def _answer(
     request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy, is_atomic: bool
 ) -> HttpResponseBase:
-    if _passes_by(request, policy):
+    if _is_exempt(request, policy):
         # As if it were undecorated, ATOMIC_REQUESTS included.
         atomic = _wants_transaction(policy.using, is_atomic)
         with transaction.atomic(using=policy.using) if atomic else nullcontext():
@@ -418,7 +418,7 @@ def _answer(
     return _handle(reserved, call, policy) if isinstance(reserved, Reservation) else reserved
 
 
-def _passes_by(request: HttpRequest, policy: IdempotencyPolicy) -> bool:
+def _is_exempt(request: HttpRequest, policy: IdempotencyPolicy) -> bool:
     if request.method not in policy.methods:
         return True
     return HEADER not in request.headers and not policy.required

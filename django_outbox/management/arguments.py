@@ -245,7 +245,7 @@ class ActionCommand(BaseCommand):
             search = selection.search(
                 self.takes(selection),
                 is_tried=self.action.is_for_tried,
-                on_window=progress.looked_through,
+                on_progress=progress.looked_through,
             )
             if options["dry_run"]:
                 self._preview(selection, search, options)
@@ -328,13 +328,13 @@ class ProgressLine:
 
     def __call__(self, seen: int) -> None:
         """So many messages are done with."""
-        self._tell(messages_in_words(seen))
+        self._write(messages_in_words(seen))
 
     def looked_through(self, rows: int) -> None:
         """So many rows were looked through for them."""
-        self._tell(f"Looked through {rows:,} rows")
+        self._write(f"Looked through {rows:,} rows")
 
-    def _tell(self, text: str) -> None:
+    def _write(self, text: str) -> None:
         if self._is_quiet or monotonic() < self._next:
             return
         self._has_written = True

@@ -42,7 +42,7 @@ from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.models import OutboxMessage, Status, TaskRun
 from django_outbox.validation import byte_length, json_text
 
-_TRAVELLING = Q(status__in=(Status.PENDING, Status.DEAD))
+_PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
 #: Rows that are read at a time where all are looked at. Few: any of them may have a large payload.
 _CHUNK = 200
 
@@ -81,11 +81,11 @@ class PayloadSource:
 
     def remaining(self, task: Task) -> int:
         """Count the messages that may still travel and are not under the primary key."""
-        return sum(not _is_current(row, task) for row in _all(task.using, _TRAVELLING))
+        return sum(not _is_current(row, task) for row in _all(task.using, _PENDING_OR_DEAD))
 
     def step(self, task: Task, after: Any) -> Step:
         """Seal the next batch anew."""
-        batch = _batch(task.using, _TRAVELLING, after or 0, task.limit)
+        batch = _batch(task.using, _PENDING_OR_DEAD, after or 0, task.limit)
         outdated = [row.pk for row in batch if not _is_current(row, task)]
         changed, failures = 0, list[Failure]()
         raced = 0

@@ -202,10 +202,10 @@ def _messages(rows: OutboxMessageQuerySet) -> list[Message]:
 
 
 def _send(publisher: Publisher | QueuePublisher, messages: list[Message], sent_before: int) -> None:
-    """Send them all, round by round. Raises ``ReplayStopped`` where one is not confirmed."""
+    """Send them all, batch by batch. Raises ``ReplayStopped`` where one is not confirmed."""
     unsent = {message.id: message for message in messages}
-    for round_ in _rounds(messages):
-        receipts = publisher.publish(round_)
+    for batch in _batches(messages):
+        receipts = publisher.publish(batch)
         for receipt in receipts:
             if receipt.outcome is Outcome.CONFIRMED:
                 del unsent[receipt.message_id]
@@ -219,19 +219,19 @@ def _send(publisher: Publisher | QueuePublisher, messages: list[Message], sent_b
             )
 
 
-def _rounds(messages: Sequence[Message]) -> list[list[Message]]:
+def _batches(messages: Sequence[Message]) -> list[list[Message]]:
     """At most one message of an aggregate at a time; the next follows when that is confirmed."""
-    rounds: list[list[Message]] = []
+    batches: list[list[Message]] = []
     earlier: Counter[tuple[str, str]] = Counter()
     for message in messages:
         aggregate = (message.aggregate_type, message.aggregate_id)
         number = earlier[aggregate]
         if message.is_ordered:
             earlier[aggregate] += 1
-        if number == len(rounds):
-            rounds.append([])
-        rounds[number].append(message)
-    return rounds
+        if number == len(batches):
+            batches.append([])
+        batches[number].append(message)
+    return batches
 
 
 def _just_before(messages: Iterable[Message]) -> datetime:

@@ -1,7 +1,7 @@
 """Find messages by what no index knows, however large the table is.
 
-Topics, errors and times of creation are in no index. Messages are looked for by them window by window: each
-statement reads a bounded number of rows, along an index, and the next one goes on from the id where it ended.
+Topics, errors and times of creation are in no index. A search by them is a series of capped queries: each
+query reads a bounded number of rows, along an index, and the next one goes on from the id where it ended.
 See docs/decisions/lists.md.
 """
 
@@ -22,7 +22,7 @@ from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
 #: Rows of the table that one statement looks through.
-WINDOW = 100_000
+ROWS_PER_QUERY = 100_000
 #: Rows of an index that one statement looks through, where that is all there are of a kind.
 AT_ONCE = 300_000
 #: Rows by which a place in time is found exactly enough, and the time by which it is widened.
@@ -68,10 +68,10 @@ class IndexRows:
     order: tuple[str, ...] = ()
     """The columns by which the index orders them, before their ids."""
     is_by_id: bool = True
-    """Whether that is the order of their ids, so that they can be read window by window."""
+    """Whether that is the order of their ids, so that they can be read by one capped query after another."""
 
 
-class _Window(NamedTuple):
+class _CappedQuery(NamedTuple):
     """What one statement looks through."""
 
     parts: Sequence[QuerySet[Any, Any]] = ()
@@ -83,7 +83,7 @@ class _Window(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """A search for messages. Nothing is read before it is iterated, and never more than a window is held."""
+    """A search for messages. Nothing is read before it is iterated, and only one query's result is held."""
 
     wanted: OutboxMessageQuerySet
     sources: Sequence[IndexRows] = ()
@@ -92,32 +92,32 @@ class Search:
     """Only rows with a higher id."""
     before: int | None = None
     """Only rows with a lower id."""
-    on_window: Callable[[int], object] | None = None
-    """Told, after each window, how many rows were looked through."""
+    on_progress: Callable[[int], object] | None = None
+    """Told, after each query, how many rows were looked through."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
     ) -> Iterator[QueryResult]:
-        """What is found. Ends early at ``most`` messages, and begins no window after so many seconds."""
+        """What is found. Ends early at ``most`` messages, and begins no query after so many seconds."""
         until = None if seconds is None else monotonic() + seconds
         wanted = self.wanted.filter(_between(self.after, self.before))
         looked_through = 0
         known: set[int] = set()
-        for window in self._windows(newest_first=newest_first):
-            found = _read(window, wanted, newest_first=newest_first, most=most)
+        for query in self._queries(newest_first=newest_first):
+            found = _read(query, wanted, newest_first=newest_first, most=most)
             matches = [match for match in found if match.id not in known]
             if most is not None and len(found) >= most:
                 yield QueryResult(matches, found[-1].id)
                 return
-            yield QueryResult(matches, window.end)
+            yield QueryResult(matches, query.end)
             most = None if most is None else most - len(matches)
-            if window.end is None:
-                # Where a window of the table follows, it holds these once more.
+            if query.end is None:
+                # Where a query of the table follows, it holds these once more.
                 known.update(match.id for match in matches)
                 continue
-            looked_through += WINDOW
-            if self.on_window is not None:
-                self.on_window(looked_through)
+            looked_through += ROWS_PER_QUERY
+            if self.on_progress is not None:
+                self.on_progress(looked_through)
             if until is not None and monotonic() >= until:
                 return
 
@@ -135,7 +135,7 @@ class Search:
                 if chunk := list(still.values_list("id", flat=True)):
                     yield chunk
 
-    def _windows(self, *, newest_first: bool) -> Iterator[_Window]:
+    def _queries(self, *, newest_first: bool) -> Iterator[_CappedQuery]:
         # Neither bounds nor a direction: what an index holds of a kind is read from its beginning.
         alias = self.wanted.db
         if self.sources:
@@ -143,7 +143,7 @@ class Search:
             are_small = _are_small(alias, parts)
             small = [rows[:AT_ONCE] for rows, fits in zip(parts, are_small, strict=True) if fits]
             if small:
-                yield _Window(small)
+                yield _CappedQuery(small)
             if len(small) == len(parts):
                 return
         # Along the index where it goes by id, else along the primary key of the whole table.
@@ -156,15 +156,15 @@ class Search:
         after, before = self.after, self.before
         while True:
             rows = source.rows.filter(_between(after, before)).order_by(*order)
-            end = rows.values_list("id", flat=True)[WINDOW - 1 : WINDOW].first()
+            end = rows.values_list("id", flat=True)[ROWS_PER_QUERY - 1 : ROWS_PER_QUERY].first()
             if is_along_index:
-                yield _Window([rows[:WINDOW]], end=end)
+                yield _CappedQuery([rows[:ROWS_PER_QUERY]], end=end)
             elif end is None:
-                yield _Window(bounds=_between(after, before))
+                yield _CappedQuery(bounds=_between(after, before))
             else:
                 # With both ends given, the primary key leads to no other rows.
                 last = Q(id__gte=end) if newest_first else Q(id__lte=end)
-                yield _Window(bounds=_between(after, before) & last, end=end)
+                yield _CappedQuery(bounds=_between(after, before) & last, end=end)
             if end is None:
                 return
             after, before = (after, end) if newest_first else (end, before)
@@ -183,15 +183,15 @@ def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet]) -> list[bool]
 
 
 def _read(
-    window: _Window, wanted: OutboxMessageQuerySet, *, newest_first: bool, most: int | None
+    query: _CappedQuery, wanted: OutboxMessageQuerySet, *, newest_first: bool, most: int | None
 ) -> list[Match]:
-    """The wanted rows of the window."""
-    if not window.parts:
+    """The wanted rows of the query."""
+    if not query.parts:
         in_flight = Case(When(lease_expires_at__gt=DatabaseNow(), then=1), default=0)
         columns = ("id", "status", "topic", Substr("last_error", 1, HEAD), in_flight)
-        rows = wanted.filter(window.bounds).order_by("-id" if newest_first else "id")
+        rows = wanted.filter(query.bounds).order_by("-id" if newest_first else "id")
         return [Match(*row) for row in rows.values_list(*columns)[:most]]
-    parts = [part.values(*_COLUMNS) for part in window.parts]
+    parts = [part.values(*_COLUMNS) for part in query.parts]
     found = database_for(wanted.db).search(
         parts, wanted, HEAD, newest_first=newest_first, most=most
     )

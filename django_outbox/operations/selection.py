@@ -66,7 +66,7 @@ class Selection:
         *conditions: Q,
         among: OutboxMessageQuerySet | None = None,
         is_tried: bool = False,
-        on_window: Callable[[int], object] | None = None,
+        on_progress: Callable[[int], object] | None = None,
     ) -> Search:
         """A search for the selected messages that meet the conditions, whatever lies in the table.
 
@@ -75,7 +75,7 @@ class Selection:
         among = every_message() if among is None else among
         wanted = self.messages(among).filter(*conditions)
         sources = self._sources(among, is_tried=is_tried)
-        return Search(wanted, sources, self.after, self.before or None, on_window)
+        return Search(wanted, sources, self.after, self.before or None, on_progress)
 
     def parts(self) -> Iterator[tuple[str, str, str]]:
         """Each filter that is given: its name, what it is for people, and its value. Of a person no value."""

@@ -50,7 +50,7 @@ SCHEMA_URL: Final = "https://opentelemetry.io/schemas/1.41.0"
 TRACEPARENT: Final = "traceparent"
 #: Names the send span. ``traceparent`` names the create span from end to end, as the conventions have it.
 SENT_BY: Final = "outbox-traceparent"
-#: The SDK keeps so many links of a span unless told otherwise; a round of more has several send spans.
+#: The SDK keeps so many links of a span unless told otherwise; a batch of more has several send spans.
 LINKS_PER_SPAN: Final = 128
 
 # Trace context alone, whatever propagators the process has: baggage may hold anything.
@@ -119,7 +119,7 @@ class TracingObserver(Observer):
 
     @contextmanager
     def _send_span(self, publishing: Publishing, part: Sequence[Message]) -> Iterator[Span]:
-        """A span for this part of the round, which has failed where a receipt says so."""
+        """A span for this part of the batch, which has failed where a receipt says so."""
         span = self._tracer.start_span(
             _named("send", part),
             kind=SpanKind.CLIENT,

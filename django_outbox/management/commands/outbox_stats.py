@@ -65,7 +65,7 @@ class Command(BaseCommand):
                 stats = self._show(alias, options)
         except KeyboardInterrupt:
             self.stdout.write("")
-        _judge(stats, options["max_age"])
+        _fail_if_too_old(stats, options["max_age"])
 
     def _show(self, alias: str | None, options: dict[str, Any]) -> Stats:
         stats = collect_stats(database=alias).with_dead_letters()
@@ -79,7 +79,7 @@ class Command(BaseCommand):
         return stats
 
 
-def _judge(stats: Stats, max_age: timedelta | None) -> None:
+def _fail_if_too_old(stats: Stats, max_age: timedelta | None) -> None:
     for age, what in (
         (stats.oldest_due, "A message has been due"),
         (stats.calls.oldest, "The outcome of a call to another system has been unknown"),

@@ -162,7 +162,7 @@ def test_what_cannot_be_noted_down_does_not_happen(browse, monkeypatch):
 
 @everywhere
 def test_everything_that_matches_is_what_the_filter_shows(browse, monkeypatch):
-    monkeypatch.setattr("django_outbox.operations.search.WINDOW", 2)
+    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
     mine = [make(topic="invoice.issued", last_error="nack") for _ in range(5)]
     other = make(topic="order.placed", last_error="nack")
     client = browse("view", "requeue", name="ayse")
@@ -201,7 +201,7 @@ def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(bro
 
 
 @everywhere
-@pytest.mark.parametrize("bound", ["admin.actions.MOST", "operations.search.WINDOW"])
+@pytest.mark.parametrize("bound", ["admin.actions.MOST", "operations.search.ROWS_PER_QUERY"])
 def test_everything_is_done_in_parts_each_as_large_as_was_said(browse, monkeypatch, bound):
     """Replayed messages are published again soon: the next part begins behind them, not with them."""
     rows = [make(Status.PUBLISHED, topic="a.b") for _ in range(5)]

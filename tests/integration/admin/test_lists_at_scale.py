@@ -134,7 +134,7 @@ def test_every_list_reads_a_bounded_number_of_rows_by_index(
     database: Database, browse: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crowd(published=20_000, dead=4_000, pending=4_000)
-    monkeypatch.setattr(search, "WINDOW", 1_000)
+    monkeypatch.setattr(search, "ROWS_PER_QUERY", 1_000)
     monkeypatch.setattr(search, "AT_ONCE", 5_000)
     monkeypatch.setattr(lists, "COUNTED", 500)
     monkeypatch.setattr(states, "COUNTED_AMONG", 1_000)
@@ -154,6 +154,6 @@ def test_every_list_reads_a_bounded_number_of_rows_by_index(
 def test_five_million_rows_change_nothing(database: Database, browse: Any) -> None:
     crowd(published=5_000_000, dead=50_000, pending=300_000)
     client = browse(*EVERY_PERMISSION)
-    most = search.AT_ONCE + 2 * search.WINDOW + 30_000 * 4
+    most = search.AT_ONCE + 2 * search.ROWS_PER_QUERY + 30_000 * 4
     look_at_every_list(client, most)
     look_at_the_rest(client, most)

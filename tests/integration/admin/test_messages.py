@@ -136,7 +136,7 @@ def test_a_table_beyond_the_cap_is_counted_up_to_it(browse, monkeypatch):
 
 @everywhere
 def test_a_filter_looks_through_every_message_window_by_window(browse, monkeypatch):
-    monkeypatch.setattr("django_outbox.operations.search.WINDOW", 2)
+    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
     monkeypatch.setattr("django_outbox.operations.search.AT_ONCE", 2)
     old = timezone.now() - hours(48)
     make(Status.PUBLISHED, topic="a.old", created_at=old)
@@ -158,7 +158,7 @@ def test_a_search_that_ends_early_says_so_and_leads_further(browse, monkeypatch)
     for number in range(6):
         make(Status.PUBLISHED, topic=f"invoice.no{number}")
     client = browse("view", "replay")
-    monkeypatch.setattr("django_outbox.operations.search.WINDOW", 2)
+    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
     monkeypatch.setattr("django_outbox.admin.lists.SECONDS", 0)
     found, query = [], "?state=published&topic=invoice.*"
     while query:
@@ -185,7 +185,7 @@ def test_a_day_long_ago_is_found_at_once_however_many_messages_came_since(browse
         for _ in range(3)
     ]
     for name, value in {
-        "operations.search.WINDOW": 4,
+        "operations.search.ROWS_PER_QUERY": 4,
         "operations.search.NEAR": 1,
         "admin.lists.SECONDS": 0,
         "admin.actions.SECONDS": 0,

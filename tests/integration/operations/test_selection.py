@@ -78,7 +78,7 @@ def test_ids_of_a_time_are_found_whatever_use_tz_says(database, settings, monkey
 @everywhere
 def test_messages_are_changed_window_by_window_and_none_that_came_since(database, monkeypatch):
     """Ten million of them fit into no memory, and a replay that takes minutes catches up with no relay."""
-    monkeypatch.setattr("django_outbox.operations.search.WINDOW", 2)
+    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
     ids = [stored(Status.PUBLISHED).pk for _ in range(5)]
     chunks = Selection(topics=("invoice.*",)).search().id_chunks(size=1_000)
     assert next(chunks) == ids[:2]

@@ -91,16 +91,16 @@ class Command(BaseCommand):
             if verbosity > 1:
                 self.stdout.write(f"  up to {step.after}: {step.changed:,} sealed")
 
-        outcome = rotation.reencrypt(source, task, report)
+        result = rotation.reencrypt(source, task, report)
         verb = "would be sealed anew" if task.dry_run else "sealed anew"
         self.stdout.write(
-            f"{source.name} ({task.using}): {outcome.changed:,} {verb}, {outcome.left:,} left"
+            f"{source.name} ({task.using}): {result.changed:,} {verb}, {result.left:,} left"
         )
-        for pk, reason in list(outcome.failures.items())[:_NAMED]:
+        for pk, reason in list(result.failures.items())[:_NAMED]:
             self.stderr.write(f"  pk {pk}: {reason}")
-        if len(outcome.failures) > _NAMED:
-            self.stderr.write(f"  and {len(outcome.failures) - _NAMED:,} more")
-        return outcome.left
+        if len(result.failures) > _NAMED:
+            self.stderr.write(f"  and {len(result.failures) - _NAMED:,} more")
+        return result.left
 
 
 def _rings() -> list[Keyring]:
