@@ -34,7 +34,7 @@ __all__ = [
 
 
 def register(site: AdminSite) -> None:
-    """Put everything of the outbox on a site: the default one has it, one of your own asks for it."""
+    """Register the outbox's models on a custom admin site. The default site has them already."""
     site.register(OutboxMessage, OutboxMessageAdmin)
     site.register(RelayProcess, RelayProcessAdmin)
     site.register(ProcessedMessage, ProcessedMessageAdmin)

@@ -1,9 +1,9 @@
 """Requeue, discard and replay in the admin: on some messages, or on everything that a filter selects.
 
-Always in two steps: a page that says how many and of what, and asks for a reason; then the action, in the
-chunks of ``operations``. Both are POSTs. Everything is what the filter selects, shown or not, the oldest
-first, and nothing that came after the confirmation was asked for. Where it is more than a request has time
-for, the page says so, and after the action it leads on from where this one has ended.
+Always two POSTs: a confirmation page counts the messages by topic and asks for a reason; then the action runs
+in the chunks of ``operations``. A filter selects all its matches, shown or not, the oldest first, but none
+enqueued after the confirmation page. Where there are more than one request has time for, the page says so,
+and the action redirects to the list of the remaining ones.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
 #: Rows that can be chosen one by one.
 CHOSEN = 1_000
-#: Messages of everything that matches that are changed at a time.
+#: The most messages that one action on a filter changes.
 MOST = 100_000
-#: Seconds for which a confirmation looks for them.
+#: Seconds for which a confirmation page searches for messages.
 SECONDS = 10.0
 #: Topics and messages that a confirmation names.
 _TOPICS, _NAMED = 10, 20
@@ -48,24 +48,24 @@ _TOPICS, _NAMED = 10, 20
 
 @dataclass(frozen=True, slots=True)
 class MessageAction:
-    """An operation in the words of the admin."""
+    """An operation with its texts for the admin."""
 
     action: Action
     title: Promise
     effect: Promise
     done: Promise
-    """How many were changed."""
+    """The success text, which takes the number of changed messages."""
     offered_on: frozenset[MessageState]
-    """The states of which a message's page offers it, and the list for everything that matches."""
+    """The states for which a message's page and the list offer the action."""
 
     @property
     def name(self) -> str:
-        """Also the permission's: ``requeue_outboxmessage``."""
+        """The name of the action, and of its permission: ``requeue_outboxmessage``."""
         return self.action.name
 
     @property
     def takes_now(self) -> Q:
-        """What it would change now: what it takes, and under no live lease."""
+        """The condition for messages that the action would change now: none under a live lease."""
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
         return self.action.takes & free
 
@@ -135,7 +135,7 @@ ACTIONS = {
 
 
 class ReasonForm(forms.Form):
-    """Why something is done."""
+    """The reason for an action, for the audit log."""
 
     reason = forms.CharField(
         label=gettext_lazy("Reason"),
@@ -152,14 +152,14 @@ class Chosen:
     ids: tuple[int, ...] = ()
     selection: Selection | None = None
     up_to: int | None = None
-    """Of a selection, the last row that is changed: what comes behind it was not there when the confirmation
-    was asked for, or is for the next time. None: that is still to be found out."""
+    """The highest row id of a selection that is changed. Later rows are newer than the confirmation page,
+    or left for the next run. None: not determined yet."""
     has_rest: bool = False
-    """Whether something behind it may match as well, and was there."""
+    """Whether rows above ``up_to`` existed already and may match too."""
 
     @classmethod
     def read(cls, form: QueryDict) -> Chosen:
-        """What a form of ours says. Raises ``BadRequest`` for what none of ours would."""
+        """Parse the posted form. Raises ``BadRequest`` for input that the admin's pages do not send."""
         if "filters" in form:
             selection = selection_in(form.get("filters", ""))
             if selection is None:
@@ -186,7 +186,7 @@ class Chosen:
         return query_string(selection, after=end, before=before)
 
     def messages(self, action: MessageAction, among: OutboxMessageQuerySet) -> Messages:
-        """What the action is done to."""
+        """The messages to apply the action to."""
         if self.selection is None:
             return among.filter(pk__in=self.ids).order_by("id")
         end = self.selection.before if self.up_to is None else self.up_to + 1
@@ -198,7 +198,7 @@ class Preview:
     """How many messages an action would change, and of what."""
 
     chosen: Chosen
-    """These messages, to be given back with the answer."""
+    """The previewed messages, which the confirmation form posts back."""
     by_topic: Counter[str]
     in_flight: int = 0
     others: int = 0
@@ -216,7 +216,7 @@ class Preview:
 
     @property
     def other_topics(self) -> int:
-        """How many topics these leave out."""
+        """How many topics are not in ``topics``."""
         return max(len(self.by_topic) - _TOPICS, 0)
 
 
@@ -276,7 +276,7 @@ def _number(text: object) -> int:
 
 
 def action_page(admin: OutboxMessageAdmin, request: HttpRequest, name: str) -> HttpResponse:
-    """Ask, or, where the answer has come with a reason, do it. Only by POST."""
+    """Show the confirmation page, or apply the action once it is confirmed with a reason. Only by POST."""
     if name not in ACTIONS:
         raise Http404
     if request.method != "POST":
@@ -294,7 +294,7 @@ def confirmation_page(
     action: MessageAction,
     form: ReasonForm | None = None,
 ) -> HttpResponse:
-    """The page that says how many and of what, and asks for a reason."""
+    """The page that counts the chosen messages by topic, and asks for a reason."""
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
     seen = preview(action, chosen, among)
@@ -352,7 +352,7 @@ def _chosen(admin: OutboxMessageAdmin, request: HttpRequest, action: MessageActi
     else:
         chosen = Chosen.read(request.POST)
     if chosen.selection is not None and chosen.selection.state not in action.offered_on:
-        # Besides being none of our forms: no index would lead to what is in two states at once.
+        # No admin page posts this, and no index serves a search for two states at once.
         raise BadRequest(f"{action.name}: not for everything of that state")
     return chosen
 
@@ -365,7 +365,7 @@ def _back(admin: OutboxMessageAdmin, request: HttpRequest, chosen: Chosen) -> st
 
 
 def _list_query(request: HttpRequest, chosen: Chosen) -> str:
-    """The query string of the list that all of this began on."""
+    """The query string of the list from which the action was started."""
     if "list_query" in request.POST:
         return request.POST["list_query"]
     return query_string(chosen.selection) if chosen.selection else request.GET.urlencode()

@@ -1,6 +1,6 @@
 """Who did what, and why: in Django's admin log and in the log of the process.
 
-Written before anything is done: what cannot be noted down does not happen.
+The entry is written first: an action that cannot be logged is not applied.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
 
 
 def entries_of(row: OutboxMessage | ExternalCall) -> list[LogEntry]:
-    """What people have done to the row, the last first."""
-    # Where they are written: a replica may not have the last ones yet.
+    """The row's entries in the admin log, the newest first."""
+    # From the primary database: a replica may not have the newest entries yet.
     entries = LogEntry.objects.using(router.db_for_write(LogEntry)).filter(
         content_type=ContentType.objects.get_for_model(type(row)), object_id=str(row.pk)
     )

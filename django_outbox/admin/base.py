@@ -35,13 +35,13 @@ class IndexedList(ChangeList):
     """A list in its own order: any other, as ``?o=2`` asks for it, would sort the table."""
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
-        """What the admin class says, and nothing else."""
+        """The admin class's ordering, whatever the query string asks for."""
         self.params.pop(ORDER_VAR, None)
         return super().get_ordering(request, queryset)
 
 
 class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
-    """Rows that code writes. Permission: Django's own ``view``; no other is asked for."""
+    """A read-only admin. It requires Django's ``view`` permission and no other."""
 
     sortable_by = ()  # no other order has an index
     paginator = CappedPaginator
@@ -57,7 +57,7 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return super().get_queryset(request).using(router.db_for_write(self.model))
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        """One that keeps its order."""
+        """The change list that cannot be sorted by other columns."""
         return IndexedList
 
     def extra_path(self, route: str, view: Callable[..., HttpResponse], name: str) -> URLPattern:
@@ -70,7 +70,7 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
                 raise PermissionDenied
             return view(self, request, **kwargs)
 
-        # Chunks commit one by one, and what was noted stays so, also with ATOMIC_REQUESTS.
+        # Chunks and audit entries commit one by one, also with ATOMIC_REQUESTS.
         guarded = outside_transactions(update_wrapper(wrapper, view))
         guarded = self.admin_site.admin_view(guarded)
         return path(route, guarded, name=f"django_outbox_{self.opts.model_name}_{name}")
@@ -83,7 +83,7 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         *,
         is_personal: bool = False,
     ) -> TemplateResponse:
-        """A page of the admin; one that ``is_personal`` is kept by nobody."""
+        """Render an admin page; with ``is_personal`` its headers forbid caching."""
         request.current_app = self.admin_site.name
         shared = {
             **self.admin_site.each_context(request),
@@ -98,12 +98,12 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return response
 
     def list_address(self, query: str = "") -> str:
-        """The list, with this query string."""
+        """The URL of the list, with this query string."""
         name = f"admin:django_outbox_{self.opts.model_name}_changelist"
         return f"{reverse(name, current_app=self.admin_site.name)}{query}"
 
     def page_address(self, pk: int) -> str:
-        """The page of one row."""
+        """The URL of one row's page."""
         name = f"admin:django_outbox_{self.opts.model_name}_change"
         return reverse(name, args=[pk], current_app=self.admin_site.name)
 
@@ -124,12 +124,12 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:
-        """By its own permission; the right to change is not given to anybody."""
+        """Only the ``view`` permission counts; Django would accept ``change`` too."""
         return self.may(request, "view")
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest | None = None) -> bool:
         """Only by the filters that are offered: any other look-up would read the whole table."""
         return lookup in self.lookups
 
-    #: What ``list_filter`` makes of itself in the query string.
+    #: The query parameters of ``list_filter``.
     lookups: frozenset[str] = frozenset()

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from django.urls import URLPattern
 
 
-#: Calls that are answered for at a time.
+#: The most calls that are resolved at a time.
 MOST = 500
 
 
@@ -38,7 +38,7 @@ class CallStateFilter(admin.SimpleListFilter):
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """The states, and all of them."""
+        """Each state, and "all"."""
         return [*CallState.choices, ("all", _("all"))]
 
     def choices(self, changelist: Any) -> Any:
@@ -56,7 +56,7 @@ class CallStateFilter(admin.SimpleListFilter):
 
 
 class OutcomeField(forms.JSONField):
-    """JSON, or nothing."""
+    """An optional JSON value."""
 
     def prepare_value(self, value: Any) -> Any:
         """Empty where there is no value, instead of ``null``."""
@@ -64,7 +64,7 @@ class OutcomeField(forms.JSONField):
 
 
 class ResolveForm(ReasonForm):
-    """What became of calls."""
+    """Whether the calls took effect, and with which outcome."""
 
     field_order = ("effect", "outcome", "reason")
 
@@ -113,7 +113,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         return ("-id",) if request.GET.get("state") == "all" else ("-updated_at",)
 
     def get_urls(self) -> list[URLPattern]:
-        """Django's, and before them the page that asks what became of calls."""
+        """Django's URLs, preceded by the page that resolves calls."""
         return [self.extra_path("resolve/", resolve_page, "resolve"), *super().get_urls()]
 
     def change_view(
@@ -123,7 +123,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        """One call, and where nobody knows its outcome, the way to say it."""
+        """The page of one call, with a button to resolve it where its outcome is unknown."""
         calls = cast("ExternalCallQuerySet", self.get_queryset(request)).unresolved()
         is_unresolved = object_id.isdecimal() and calls.filter(pk=object_id).exists()
         context = {
@@ -134,12 +134,12 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         return super().change_view(request, object_id, form_url, context)
 
     def has_resolve_permission(self, request: HttpRequest) -> bool:
-        """Named by the action below."""
+        """Django calls this for the admin action that names the permission."""
         return self.may(request, "resolve")
 
     @admin.display(description=_("message"))
     def message(self, call: ExternalCall) -> SafeString | str:
-        """Its id, with a link where it is in this outbox: from there it can be replayed."""
+        """The message id, linked to the message's page where it is in this outbox."""
         found = (
             every_message().filter(message_id=call.message_id).values_list("pk", "topic").first()
         )
@@ -154,19 +154,19 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
 
     @admin.display(description="Idempotency-Key")
     def idempotency_key(self, call: ExternalCall) -> str:
-        """What to ask the other system for."""
+        """The key by which the other system knows the call."""
         return idempotency_key(call.message_id, call.name)
 
     @admin.action(description=_("Say what became of selected…"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Asks first."""
+        """Show the page that resolves the selected calls."""
         return resolve_page(self, request, queryset)
 
 
 def resolve_page(
     admin: ExternalCallAdmin, request: HttpRequest, chosen: ExternalCallQuerySet | None = None
 ) -> HttpResponse:
-    """The page that asks what became of calls; where the answer has come with a reason, note and store it."""
+    """Show the form for unresolved calls; once it is valid, write the audit log and resolve them."""
     if request.method != "POST":
         return HttpResponseRedirect(admin.list_address())
     if not admin.has_resolve_permission(request):

@@ -46,7 +46,7 @@ _WIDTH, _HEIGHT, _GAP = 300, 48, 2
 
 
 def bars(minutes: Sequence[Minute]) -> SafeString:
-    """One bar a minute, the present one paler: it is not over. Named for those who cannot see it."""
+    """One bar a minute, the unfinished present one paler, with a label for screen readers."""
     most = max((minute.published for minute in minutes), default=0)
     step = _WIDTH / max(len(minutes), 1)
     drawn = format_html_join(
@@ -85,7 +85,7 @@ def bars(minutes: Sequence[Minute]) -> SafeString:
 
 def _height(number: int, most: int) -> float:
     if not number:
-        return 1.0  # a line on the ground: a minute without messages is a minute all the same
+        return 1.0  # a minute without messages is drawn as a thin line
     return max(number / most * _HEIGHT, 2.0)
 
 
@@ -94,7 +94,7 @@ def _height(number: int, most: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """One thing to know, and where to go with it."""
+    """One line of advice, with a link to the messages that it is about."""
 
     level: str
     """``error``: somebody has to act; ``warning``: look at it; ``success``: nothing to do."""
@@ -254,20 +254,20 @@ def _failing(stats: Stats) -> Iterator[Advice]:
         yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("See which"))
 
 
-#: Between two refreshes of a page that somebody looks at.
+#: Seconds between two refreshes of a visible page.
 SECONDS = 5
 #: Kinds of failure that are shown above the list.
 _BRIEFLY = 5
 
 
 def page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
-    """The page of its own."""
+    """The dashboard as a page of its own."""
     context = {"title": _("Outbox dashboard"), "panel_seconds": SECONDS}
     return _respond(admin, request, "dashboard.html", context)
 
 
 def panel(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
-    """The panel alone, for dashboard.js; a brief one above the list, which is what people came for."""
+    """The panel alone, for dashboard.js; shortened where it stands above the list."""
     return _respond(admin, request, "panel.html", {"is_brief": "brief" in request.GET})
 
 

@@ -41,12 +41,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class LetterAction:
-    """What a button does."""
+    """An action on dead letters, with its texts."""
 
     decision: Decision
     title: Promise
     done: Promise
-    """How many letters it was done to."""
+    """The success text, which takes the number of letters."""
 
 
 #: By the permission that each needs, which is that for messages of the outbox.
@@ -102,7 +102,7 @@ def page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
                 return _apply(admin, request, store, queue)
             if letter_id:
                 selection = replace(selection, message_ids=(letter_id,))
-            # The way to the other queues, also where this one cannot be looked at.
+            # Links to the other queues, also where this queue cannot be read.
             context |= {"queue": queue, "numbers": store.count(queues)}
             context["found"] = found = find(store, queue, selection, with_bodies=bool(letter_id))
             context["shown"] = ",".join(str(letter.id) for letter in found.letters)
@@ -131,7 +131,7 @@ def _revealed(message: Message) -> str:
 def _audit_reveal(
     admin: OutboxMessageAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
 ) -> None:
-    """Note down who is about to see what is personal in a letter."""
+    """Check the permission to reveal a letter's personal members, and write the audit log."""
     if not admin.may(request, _REVEAL):
         raise PermissionDenied
     if letter_id is None:
@@ -142,7 +142,7 @@ def _audit_reveal(
 def _apply(
     admin: OutboxMessageAdmin, request: HttpRequest, store: DeadLetterStore, queue: str
 ) -> HttpResponse:
-    """Note down who does what to which letters, and why; then do it."""
+    """Write the audit log, then requeue or discard the chosen letters."""
     name = request.POST.get("action", "")
     if name not in ACTIONS or not admin.may(request, name):
         raise PermissionDenied

@@ -1,4 +1,4 @@
-"""What is only looked at in the admin: the inbox, stored responses, and the relays."""
+"""Admin classes without actions: the inbox, stored responses, aggregate cursors, and the relays."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class RelayProcessAdmin(ReadOnlyAdmin[RelayProcess]):
     readonly_fields = ("is_at_work", "open_breakers")
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        """From where they are written, with whether they live by the database's clock."""
+        """The relays from the primary database, with ``is_alive`` by the database's clock."""
         return RelayProcess.objects.using(outbox_alias()).with_is_alive()
 
     @admin.display(description=_("at work"), boolean=True)
@@ -54,11 +54,11 @@ class RelayProcessAdmin(ReadOnlyAdmin[RelayProcess]):
         )
 
 
-# The inbox in the admin: read only, found by what an index knows, without bodies and outcomes.
+# The inbox in the admin: searched by indexed columns only, shown without bodies and outcomes.
 
 
 def consumer_names(rows: QuerySet[Any]) -> list[str]:
-    """The consumers that have rows: by leaps along the index that begins with their names."""
+    """The consumers that have rows, by a skip scan of the index that begins with their names."""
     names: list[str] = []
     while True:
         after = rows.filter(consumer__gt=names[-1]) if names else rows
@@ -75,11 +75,11 @@ class ConsumerFilter(admin.SimpleListFilter):
     parameter_name = "consumer"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Their names."""
+        """The names of the registered consumers."""
         return [(name, name) for name in sorted({each.name for each in all_consumers()})]
 
     def has_output(self) -> bool:
-        """Also where only the address names one."""
+        """Apply the filter also where only the query string names a consumer."""
         return super().has_output() or self.value() is not None
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 else:
     _Paginator = Paginator
 
-#: Seconds for which a list looks for what no index knows; then it says how far it has come.
+#: Seconds for which a list searches by unindexed columns; then it says how far it has come.
 SECONDS = 3.0
 
 
@@ -57,7 +57,7 @@ class CappedPaginator(_Paginator):
 # The filters in the address. The list, the confirmation page and the actions read the same text, so that an
 # action takes what the list has shown.
 
-#: Tags are separated by it in the query string; none contains it.
+#: The separator of tags in the query string; no tag contains it.
 _BETWEEN_TAGS = ","
 _TIMES = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d"]
 
@@ -124,7 +124,7 @@ class FilterForm(forms.Form):
         return [self[name] for name in ("topic", "error", "since", "until")]
 
     def carried(self) -> list[tuple[str, str]]:
-        """What the filter form takes along from where it stands."""
+        """The current filters that the form keeps in hidden inputs."""
         names = ("state", "aggregate", "correlation", "tag")
         return [(name, value) for name in names if (value := self.data.get(name))]
 
@@ -172,15 +172,15 @@ def _as_input(moment: datetime | None) -> str:
     return "" if moment is None else local(moment).strftime("%Y-%m-%dT%H:%M:%S")
 
 
-# Looking for messages while somebody waits for the page.
+# Searching within the time limit of a request.
 
 
 @dataclass(slots=True)
 class FoundMessages:
-    """What was found in the time that a page has."""
+    """The result of a search with a time limit."""
 
     selection: Selection
-    """What was looked through."""
+    """The selection that was searched."""
     matches: list[Match]
     looked_to: int | None
     """The last row that was looked at, where others may come behind it; None: all were."""
@@ -220,7 +220,7 @@ def _is_part(selection: Selection) -> bool:
 
 
 def _is_indexed(selection: Selection) -> bool:
-    """Whether an index knows the whole list, so that it can be counted and paged through as it is."""
+    """Whether an index serves the whole selection, so that it can be counted and paginated directly."""
     return not (
         selection.topics
         or selection.error
@@ -234,7 +234,7 @@ def _is_indexed(selection: Selection) -> bool:
 
 
 def _order(selection: Selection) -> tuple[str, ...]:
-    """That of the index that holds the list; the newest first, but for what waits."""
+    """The ordering of the index that serves the list: the newest first, except for pending messages."""
     if selection.state is None or selection.index_tags:
         return ("-id",)
     columns = (*selection.state.index_order, "id")
@@ -259,7 +259,7 @@ class MessageList(ChangeList):
     """The messages, the newest first, where no index knows the list."""
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
-        """What is left to Django: nothing of ours. It refuses look-ups that ``lookup_allowed`` does."""
+        """The query parameters that are not ``FilterForm``'s. Django checks them by ``lookup_allowed``."""
         left = super().get_filters_params(params)
         return {name: value for name, value in left.items() if name not in FilterForm.base_fields}
 
@@ -289,7 +289,7 @@ class MessageList(ChangeList):
         """A page, and how many there are. The state is annotated to the rows of the page alone."""
         messages = self.queryset
         if self.found is not None:
-            # Django's pages, of the keys; then the rows of these.
+            # Django paginates the primary keys; then the rows of one page are fetched.
             keys = Keys(sorted((match.id for match in self.found.matches), reverse=True))
             self.queryset = cast("QuerySet[OutboxMessage]", keys)
         super().get_results(request)

@@ -1,4 +1,4 @@
-"""OutboxMessageAdmin: the list of messages, a message's page, and the way to everything else.
+"""OutboxMessageAdmin: the list of messages, their search, a message's page, and the URLs of the other pages.
 
 Nothing can be edited. The list fetches no payload and counts no table; see docs/howto/admin.md.
 """
@@ -63,8 +63,8 @@ logger = logging.getLogger("django_outbox.admin.messages")
 
 # The search: a POST, so that what is typed gets into no address, no log and no history.
 #
-# What was found is named by what stands readable in the table anyway, or by a person's blind tag, and
-# the browser is sent to the list of that.
+# The browser is redirected to the list of the matches. Its URL holds only values that are stored in clear,
+# or a person's blind-index tag.
 
 
 def people_can_be_searched() -> bool:
@@ -115,7 +115,7 @@ def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
 def _by_aggregate_or_correlation(
     admin: OutboxMessageAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
 ) -> Selection | None:
-    """By what is stored readable. Only what is found is repeated in an address."""
+    """Search the columns that are stored in clear. The text gets into a URL only where it matches."""
     if len(text) > 360 or "\x00" in text:
         return None
     kind, rest = split_aggregate(text)
@@ -152,22 +152,22 @@ def _by_person(
     return Selection(index_tags=tuple(tags)) if found else None
 
 
-# The life of one message, from the columns of its row and what people have done to it.
+# The timeline of one message, from its columns and the admin log.
 
 
 @dataclass(frozen=True, slots=True)
 class TimelineEntry:
-    """Something that happened, or that will."""
+    """A past or coming step of a message."""
 
     at: datetime | None
     title: str
     detail: str = ""
     kind: str = ""
-    """``good``, ``bad`` or empty; for the eye."""
+    """``good``, ``bad``, ``person`` or empty: how the entry is styled."""
 
 
 def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[TimelineEntry]:
-    """What is known, in the order of time; what has no time of its own comes before what is next.
+    """The past entries by time, then the attempts, then the present state.
 
     A row keeps the last attempt only: who made the ones before is in the relays' logs.
     """
@@ -245,14 +245,14 @@ def _by(entry: LogEntry) -> str:
     return _("by %(user)s") % {"user": entry.user.get_username()}
 
 
-# The page of one message: its life, its payload with personal members masked, and what it waits for.
+# The page of one message: its timeline, its payload with personal members masked, and what blocks it.
 
 #: The states in which something can be done about the last error.
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
 
 
 def read(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
-    """One message with payload and headers, or None. The arguments of a task's call stay where they are."""
+    """One message with payload and headers, or None. The arguments of a task's call are left out."""
     try:
         pk = int(object_id)
     except ValueError:
@@ -273,7 +273,7 @@ def respond(
     *,
     revealed: bool = False,
 ) -> HttpResponse:
-    """The page; with ``revealed`` it shows personal data, and nobody may keep it."""
+    """Render a message's page; with ``revealed`` it shows personal data and is not cached."""
     among = admin.get_queryset(request)
     state = state_of(message)
     topic, payload = message.topic, message.payload
@@ -324,7 +324,7 @@ def _aggregate_query(message: OutboxMessage) -> str:
     )
 
 
-#: What a list shows of an error; the message's own page has all of it.
+#: Characters of an error that the list shows; the message's page has the whole text.
 _ERROR_SHOWN = 80
 
 
@@ -350,7 +350,7 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
         return found.using(outbox_alias()).defer("payload", "headers")
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        """The list that ends early."""
+        """The change list whose queries are capped."""
         return MessageList
 
     def changelist_view(
@@ -388,7 +388,7 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
         return respond(self, request, message, extra_context or {})
 
     def get_urls(self) -> list[URLPattern]:
-        """Django's, and before them the dashboard, the dead letters, the search, the actions and the reveal."""
+        """Django's URLs, preceded by those of the dashboard, dead letters, search, actions and reveal."""
         return [
             self.extra_path("dashboard/", dashboard.page, "dashboard"),
             self.extra_path("dashboard/panel/", dashboard.panel, "panel"),
@@ -410,15 +410,15 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
         ]
 
     def has_requeue_permission(self, request: HttpRequest) -> bool:
-        """Named by the action below."""
+        """Django calls this for the admin action that names the permission."""
         return self.may(request, "requeue")
 
     def has_discard_permission(self, request: HttpRequest) -> bool:
-        """Named by the action below."""
+        """Django calls this for the admin action that names the permission."""
         return self.may(request, "discard")
 
     def has_replay_permission(self, request: HttpRequest) -> bool:
-        """Named by the action below."""
+        """Django calls this for the admin action that names the permission."""
         return self.may(request, "replay")
 
     # Columns ----------------------------------------------------------------------------------------
@@ -432,7 +432,7 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
 
     @admin.display(description=gettext_lazy("state"))
     def state(self, message: OutboxMessage) -> SafeString:
-        """As a badge."""
+        """The state as a badge."""
         state = state_of(message)
         return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)
 
@@ -467,7 +467,7 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
 
     @admin.display(description=gettext_lazy("last error"))
     def error(self, message: OutboxMessage) -> str:
-        """Its beginning."""
+        """The beginning of the last error."""
         text = message.last_error
         return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
 
@@ -475,15 +475,15 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
 
     @admin.action(description=gettext_lazy("Requeue selected…"), permissions=["requeue"])
     def requeue_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Asks first."""
+        """Show the confirmation page."""
         return actions.confirmation_page(self, request, ACTIONS["requeue"])
 
     @admin.action(description=gettext_lazy("Discard selected…"), permissions=["discard"])
     def discard_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Asks first."""
+        """Show the confirmation page."""
         return actions.confirmation_page(self, request, ACTIONS["discard"])
 
     @admin.action(description=gettext_lazy("Replay selected…"), permissions=["replay"])
     def replay_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Asks first."""
+        """Show the confirmation page."""
         return actions.confirmation_page(self, request, ACTIONS["replay"])

@@ -55,8 +55,8 @@ def pretty(value: Any) -> str:
 
 def _rendered(topic: str, payload: Any, show: Callable[[Member], SafeString]) -> SafeString:
     __traceback_hide__ = True
-    # What is shown in place of members is put into the finished text, where stand-ins mark the places:
-    # texts that no payload can hold, since nobody knows them beforehand.
+    # Members are replaced by placeholders, and the placeholders by HTML once the JSON is escaped.
+    # The nonce is random, so no payload can hold a placeholder.
     nonce = uuid4().hex
     holder = [deepcopy(payload)]
     shown: list[SafeString] = []
@@ -65,7 +65,7 @@ def _rendered(topic: str, payload: Any, show: Callable[[Member], SafeString]) ->
         member.replace(f"{nonce}:{len(shown) - 1}")
     text = escape(pretty(holder[0]))
     stand_in = re.compile(rf"&quot;{nonce}:(\d+)&quot;")
-    # Escaped is the text; what is put in was made by format_html.
+    # The text is escaped, and the replacements come from format_html.
     return mark_safe(stand_in.sub(lambda found: shown[int(found[1])], text))  # noqa: S308
 
 
