@@ -1,4 +1,4 @@
-"""System checks: what of a misconfiguration can be seen before anything goes wrong.
+"""System checks, which report a misconfiguration before it causes a failure.
 
 Ids are never reused; each has a line in docs/reference/checks.md.
 """

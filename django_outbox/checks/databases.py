@@ -25,9 +25,9 @@ from django_outbox.models import OutboxMessage, RelayProcess
 #
 # No connection is opened unless ``check --database`` names the alias.
 
-#: Apps that bring tables but no business: theirs may lie anywhere.
+#: Apps without business models: their tables may be in any database.
 _NOT_BUSINESS = ("django.contrib.", "django_outbox")
-#: Django's name for it in OPTIONS; the default of its MySQL backend.
+#: The isolation level as OPTIONS spell it; the default of Django's MySQL backend.
 _READ_COMMITTED = "read committed"
 
 
@@ -60,7 +60,7 @@ def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_business_models(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The business is written to the outbox's database, or no transaction can hold both."""
+    """Business models are written to the outbox's database, or no transaction can hold both."""
     alias = outbox_alias()
     if alias not in connections.settings:
         return  # check_database says so
@@ -287,7 +287,7 @@ def _backlog(alias: str) -> Iterator[CheckMessage]:
 
 # Every message leaves two dead rows, and claims walk over those that are not vacuumed.
 
-#: Without it autovacuum comes when a fifth of the table is dead.
+#: Without this storage parameter autovacuum waits until a fifth of the table is dead rows.
 _NEEDED: Final = "autovacuum_vacuum_scale_factor"
 
 # The table itself, or where it is partitioned its partitions: parameters belong to what holds rows.

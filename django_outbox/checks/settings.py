@@ -1,4 +1,4 @@
-"""System checks of what is written down: settings, publishers, event types, consumers, personal data, deployment."""
+"""System checks that need no database: settings, publishers, event types, consumers, personal data, deployment."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
     settings = outbox_settings()
     made: dict[str, Publisher] = {}
     for alias in {route.publisher for route in settings.routes.routes}:
-        # Where one cannot be made, check_publishers says why; whatever a class of somebody's raises.
+        # A custom publisher may raise anything; check_publishers reports why it cannot be made.
         with suppress(Exception):
             made[alias] = make_publisher(alias)
     for problem, hint in lease_problems(settings, made):
@@ -85,7 +85,7 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
-    """What pruning hands messages to can be made."""
+    """The configured archive can be imported and instantiated."""
     try:
         configured_archive()
     except ImproperlyConfiguredOutbox as error:
@@ -93,7 +93,7 @@ def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """There are routes, and none stands behind one that takes everything it would take."""
+    """There are routes, and none is shadowed by an earlier one."""
     patterns = [route.pattern for route in outbox_settings().routes.of_kind(*EVENT_KINDS).routes]
     if not patterns:
         yield no_routes()
@@ -182,7 +182,7 @@ def check_consumers(**kwargs: Any) -> list[CheckMessage]:
 
 
 def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Each registered topic has a route, and so has what consumers wait for where everything is local."""
+    """Each registered topic has a route; where all publishers are local, each consumed topic too."""
     settings = outbox_settings()
     # Through a broker, other programs may publish what is consumed here.
     others = {r.publisher for r in settings.routes.routes if r.kind not in EVENT_KINDS}
@@ -231,7 +231,7 @@ def nothing_for_debezium(problem: str) -> checks.Warning:
 
 
 def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
-    """What the settings say of queues can be made, and leads events to consumers."""
+    """The configured topology is valid, and leads events to consumers."""
     settings = outbox_settings()
     is_on_kafka = any("QUEUES" in each.options for each in settings.publishers.values())
     if not (settings.topology or is_on_kafka) or registry_problems():
@@ -408,7 +408,7 @@ def wrong_task_option(problem: str, hint: str) -> Error:
     return Error(problem, hint=hint or None, id="django_outbox.E043")
 
 
-# What else is installed that does not go together with this package.
+# Installed distributions that conflict with this package.
 
 #: On PyPI since 2015, another project; its files go to the same directory as ours.
 _NAMESAKE = "django-outbox"
@@ -453,13 +453,13 @@ def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_relay_of_its_own(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Nobody counts on requests to publish their events."""
+    """``PUBLISH_ON_COMMIT`` is off."""
     if outbox_settings().publish_on_commit:
         yield published_by_requests()
 
 
 def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
-    """What grows with every message is pruned some day."""
+    """Published messages and inbox rows have a retention."""
     retention = outbox_settings().retention
     kept = [name for name in ("published", "processed") if getattr(retention, name) is None]
     if kept:
@@ -467,7 +467,7 @@ def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_source_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The service's events say which service it is."""
+    """``SOURCE`` is set."""
     if not getattr(django_settings, "OUTBOX", {}).get("SOURCE"):
         yield source_not_set(outbox_settings().source)
 
