@@ -60,9 +60,9 @@ class HealthView(View):
     require_relay: bool = True
     """Whether a relay has to be alive."""
     show_stats: bool = False
-    """Only for those who may know them: the view asks nobody who they are."""
+    """Whether the answer includes the statistics. The view does no authentication."""
 
-    # A database that is away is an answer here, and no transaction's error.
+    # With ATOMIC_REQUESTS an unreachable database would raise before the view could answer 503.
     @method_decorator(outside_transactions)
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         response: HttpResponse = super().dispatch(request, *args, **kwargs)  # type: ignore[assignment]

@@ -88,7 +88,7 @@ class TracingObserver(Observer):
                 span = stack.enter_context(self._send_span(publishing, part))
                 sent += _sent_by(span, part)
                 if len(messages) <= LINKS_PER_SPAN:
-                    # What a client library makes of this call belongs to it.
+                    # Spans of an instrumented client library become children of the send span.
                     stack.enter_context(trace.use_span(span, **_QUIETLY))
             publishing.messages = sent
             yield
@@ -161,7 +161,7 @@ def _about(topic: str, message_id: UUID) -> dict[str, str]:
 
 
 def _about_all(messages: Sequence[Message]) -> dict[str, str | int]:
-    """What is the same for all of them; what differs stands at their links."""
+    """The attributes that all messages share; the others are on the span's links."""
     if len(messages) == 1:
         return dict(_about(messages[0].topic, messages[0].id))
     found: dict[str, str | int] = {"messaging.batch.message_count": len(messages)}
@@ -235,6 +235,6 @@ def install(tracer_provider: TracerProvider | None = None) -> None:
 
 
 def uninstall() -> None:
-    """Trace no more."""
+    """Stop tracing."""
     while _installed:
         remove_observer(_installed.pop())

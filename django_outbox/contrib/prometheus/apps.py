@@ -14,7 +14,7 @@ class PrometheusConfig(AppConfig):
     verbose_name = _("Transactional outbox: metrics")
 
     def ready(self) -> None:
-        """Into the default registry."""
+        """Register the metrics in the default registry."""
         from django_outbox.contrib.prometheus import install
 
         install()

@@ -220,7 +220,7 @@ def _observe_delay(histogram: Any, message: Message, now: datetime) -> None:
 
 # The state of the table and of the relays, read when Prometheus asks, with a few small statements.
 
-#: Seconds for which an answer that another scrape waits for too long may stand in.
+#: Seconds for which cached statistics are served while another scrape waits for the database.
 _STALE: Final = 60.0
 
 

@@ -68,7 +68,7 @@ class SentryObserver(Observer):
 
 @contextmanager
 def _trace(consuming: Consuming) -> Iterator[None]:
-    """A transaction of its own, unless one is at work: a Celery task's, for example."""
+    """Start a Sentry transaction, unless one is active: a Celery task's, for example."""
     if sentry_sdk.get_current_span() is not None:
         yield
         return
@@ -109,5 +109,5 @@ def install() -> None:
 
 
 def uninstall() -> None:
-    """Carry them no more."""
+    """Stop propagating Sentry's traces."""
     remove_observer(_observer)

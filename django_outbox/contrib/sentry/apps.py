@@ -14,7 +14,7 @@ class SentryConfig(AppConfig):
     verbose_name = _("Transactional outbox: Sentry")
 
     def ready(self) -> None:
-        """Whether or not ``sentry_sdk.init()`` was called yet."""
+        """Install the observer, whether or not ``sentry_sdk.init()`` was called yet."""
         from django_outbox.contrib.sentry import install
 
         install()
