@@ -118,7 +118,7 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Without them another key could take a known id."""
+        """Without its fingerprint a known key id could be reused for another key."""
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
@@ -127,7 +127,7 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
 
 
 def register(site: admin.AdminSite) -> None:
-    """Put the keys on a site: the default one has them, one of your own asks for them."""
+    """Register the page of the keys on a custom admin site. The default site has it already."""
     site.register(KeyFingerprint, KeyFingerprintAdmin)
 
 

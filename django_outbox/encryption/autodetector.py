@@ -25,11 +25,11 @@ def register() -> None:
     """Have ``makemigrations`` and ``migrate`` use this autodetector, on top of another app's."""
     found: Any = makemigrations.Command.autodetector
     if not issubclass(found, Autodetector):
-        # Another app's stays in force below ours.
+        # Another app's autodetector stays in force as a base class.
         is_stock = found is MigrationAutodetector
         found = Autodetector if is_stock else type("Autodetector", (Autodetector, found), {})
     for module in (makemigrations, migrate):
-        # Apps that come later put theirs on top of the module's name, not of the command's.
+        # Later apps subclass the module's MigrationAutodetector, not the command's attribute.
         module.MigrationAutodetector = module.Command.autodetector = found  # type: ignore[attr-defined]
 
 
@@ -43,7 +43,7 @@ class Autodetector(MigrationAutodetector):
     _generate_removed_field: Callable[[str, str, str], None]
 
     def changes(self, *args: Any, **kwargs: Any) -> Any:
-        """Django's; says which context a renamed field has to name, where people are asked about it."""
+        """Detect the changes; in an interactive run, print the context that a renamed field has to name."""
         found = super().changes(*args, **kwargs)
         output = getattr(self.questioner, "prompt_output", None)
         if output is not None:
@@ -92,7 +92,7 @@ class Autodetector(MigrationAutodetector):
     def _get_generated_field_dependencies_for_removed_field(
         self, app_label: str, model_name: str, field_name: str
     ) -> list[Any]:
-        """That of Django 6, which fails with a ``KeyError`` for a model that is renamed as well."""
+        """Work around Django 6's ``KeyError`` for a model that is renamed as well."""
         before = self.renamed_models.get((app_label, model_name), model_name)
         found = super()._get_generated_field_dependencies_for_removed_field(  # type: ignore[misc]
             app_label, before, field_name

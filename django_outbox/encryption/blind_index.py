@@ -72,7 +72,7 @@ class BlindIndexField(models.GeneratedField):
             cls._meta.total_unique_constraints.append(constraint)
 
     def check(self, **kwargs: Any) -> Any:
-        """Django's checks, but for the question to the server whether it has generated columns: all have."""
+        """Django's checks, without asking the server for generated columns: all supported ones have them."""
         return super().check(**{**kwargs, "databases": []})
 
     def deconstruct(self) -> Any:
@@ -173,7 +173,7 @@ class BlindExact(Lookup):
     """Equality through the blind index."""
 
     lookup_name = "exact"
-    #: The column stands in it as a name; what is compared is the index beside it.
+    #: The look-up names the encrypted column, but compares its blind index.
     asks_blind_index = True
 
     def get_prep_lookup(self) -> Any:
@@ -221,7 +221,7 @@ class BlindExact(Lookup):
             name = column.as_mql(compiler, connection, as_expr=as_expr)
             if as_expr:
                 either.append({"$in": [name, {"$literal": texts}]})
-            else:  # A unique index is partial there, and serves only who names the type.
+            else:  # MongoDB's unique index is partial, and serves only queries that name the type.
                 either.append({name: {"$in": texts, "$type": "string"}})
         return {"$or": either}
 
@@ -241,7 +241,7 @@ class BlindExact(Lookup):
         if not texts:
             raise EmptyResultSet
         tags = list(chain.from_iterable(map(field.blind_index.tags, texts, repeat(using))))
-        # A text that is sealed to the letter is no clear value: it would find the row that it was copied from.
+        # A valid token is not searched as a clear value: it would find the row that it was copied from.
         return field, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))
 
     def values(self) -> Iterable[Any]:

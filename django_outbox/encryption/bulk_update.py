@@ -1,4 +1,4 @@
-"""Write other values into many rows with one statement: one for each row waits for the server each time."""
+"""Update many rows with one statement, which saves a round trip for each row."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
 def check_fingerprints(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Every ring, far ones too, against what the databases know of its keys.
+    """Compare every ring, those of remote providers too, with the fingerprints in the databases.
 
     Runs only where databases are named: ``check --database default``, ``migrate``.
     """
@@ -360,7 +360,7 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
 def _check_text(model: type[Model]) -> Iterator[CheckMessage]:
     # The names that the function's own code uses: calling it could do anything.
     names = getattr(getattr(model.__str__, "__code__", None), "co_names", ())
-    if "get_username" in names:  # as Django's own users tell themselves
+    if "get_username" in names:  # the __str__ of Django's user models
         names = (*names, getattr(model, "USERNAME_FIELD", ""))
     for field in model._meta.concrete_fields:
         if isinstance(field, EncryptedField) and field.name in names:
@@ -460,7 +460,7 @@ def _field_in(state: Any, field: Any) -> Any:
 
 
 def _field_given_up(applied: Any, planned: Any, field: Any) -> Any:
-    """The field in a model that another app is about to give up: its table may get its name only then."""
+    """The field of a model that pending migrations move out of another app: its table may not be renamed yet."""
     if applied is None or _field_in(applied, field) is not None:
         return None
     for key, model in applied.models.items():
@@ -496,7 +496,7 @@ def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) ->
 
 
 def _wrong_contexts(sealed_for: Mapping[EncryptedField, str]) -> Iterator[CheckMessage]:
-    # What abstract parents hand down, and history tables copy, is one line in somebody's file.
+    # Fields inherited from an abstract parent, or copied to a history table, share one declaration.
     by_line: dict[int, dict[EncryptedField, str]] = defaultdict(dict)
     for field, context in sealed_for.items():
         by_line[field.creation_counter][field] = context
@@ -522,7 +522,7 @@ def _check_tags(
     if normalisers.unknown(index.normalisers):
         return  # Reported by the check of the index.
     before = _field_in(applied, index)
-    # The change is at hand: one value in a million must not be missed.
+    # While a migration of the normalisers is pending, all values are checked and not a sample.
     changes = isinstance(before, BlindIndexField) and before.normalisers != index.normalisers
     hint = f"Run: manage.py outbox_reencrypt --index {source.name}"
     is_unindexed = False

@@ -219,7 +219,7 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
 def _providers(
     settings: Mapping[str, Any], setting: str, problems: list[tuple[str, str]]
 ) -> dict[str, Any]:
-    """What hands out the keys of each ring, or of each topic."""
+    """The key provider of each ring, or of each topic."""
     entries = settings.get(setting, {})
     container = f'OUTBOX_ENCRYPTION["{setting}"]'
     if not isinstance(entries, Mapping):

@@ -437,6 +437,6 @@ def _header(protected: str) -> dict[str, Any]:
     ):
         raise DecryptionFailed("the sealed member is not of the form A256KW with A256GCM.")
     if not is_kid(header.get("kid")):
-        # Not repeated in the error: what a stranger wrote there may be anything.
+        # The kid is untrusted input, so the error does not quote it.
         raise UnknownKey("the sealed member names no key that could be ours.")
     return header

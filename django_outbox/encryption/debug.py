@@ -1,7 +1,7 @@
 """Errors, logs and exception pages without clear values.
 
-What a database says of a statement quotes what the statement was given, and Django logs the same. Where
-the statement is about a table with encrypted columns, or one of this package's, both are told without
+Database errors quote a statement's parameters, and Django logs them too. Where
+the statement names a table with encrypted columns, or one of this package's, both lose their
 values: ``install`` sees to it when the app starts.
 
 Exception pages, and the mails to ADMINS, show the variables of every frame. These are masked by
@@ -140,7 +140,7 @@ def mask_field_value(error: Exception) -> None:
 def _mask_statement(record: logging.LogRecord) -> bool:
     """Django's log of statements, without their values where these are personal."""
     sql = str(getattr(record, "sql", None))
-    # Drivers forget a statement that failed; what it was given is logged all the same.
+    # A failed statement is logged without its SQL, but with its parameters.
     is_personal = sql == "None" or _is_personal(sql)
     if isinstance(record.args, tuple) and len(record.args) == 4 and is_personal:
         duration, _, params, alias = record.args
@@ -179,7 +179,7 @@ class MaskingReporterFilter(SafeExceptionReporterFilter):
         }.items()
 
 
-#: They show what they were given.
+#: Types whose ``repr`` shows query parameters.
 _QUERIES = (Q, Query, RawQuery, RawQuerySet)
 
 

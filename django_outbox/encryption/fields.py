@@ -85,7 +85,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
     """
 
     is_encrypted = True
-    #: Django's own names the value, and texts of errors end in logs.
+    #: Django's message quotes the value, and error messages end in logs.
     default_error_messages = {"invalid_choice": _("The value is not a valid choice.")}
     #: Whether a blind index over values of this type makes sense.
     can_be_indexed = True
@@ -183,7 +183,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         return self.get_db_prep_value(value, connection)
 
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
-        """The instance's value; on its way to be compared where the unique index cannot tell."""
+        """The instance's value, wrapped for a uniqueness check where the unique index could miss a duplicate."""
         __traceback_hide__ = True
         self._forget_tag(model_instance)
         value = super().pre_save(model_instance, add)
@@ -272,7 +272,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
             )
         if carries_stored():
             return self._carried(value)
-        # Outside: without a ring no value is readable, and that is no fault of a row.
+        # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
         ring = keyring()
         try:
             plaintext = open_stored(value, ring, self.seal_context)
@@ -331,7 +331,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         lookup_for(self, lookup_name)
 
     def get_col(self, alias: str, output_field: Any = None) -> Any:
-        """The column, watched for where it stands in a query."""
+        """The column as an ``EncryptedCol``, which refuses queries that compare tokens."""
         if alias == self.model._meta.db_table and output_field in (None, self):
             return self.cached_col
         return EncryptedCol(alias, self, output_field)

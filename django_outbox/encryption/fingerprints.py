@@ -28,23 +28,23 @@ _Use = tuple[str, str, str, str]
 CANARY_CONTEXT = "django_outbox_encryption.keyfingerprint.canary"
 CANARY = "canary"
 
-#: Seconds for which a key that was found right is used without another look.
+#: Seconds for which a verified key is used before its fingerprint is read again.
 KNOWN_FOR = 60.0
-#: The same after a look that could not be had.
+#: Seconds until the next try where the fingerprint could not be read.
 _RETRY_AFTER = 5.0
 
 #: (database, ring, kid, fingerprint) that were compared and found right in this process, and when to
 #: look again (monotonic seconds).
 _verified: dict[_Use, float] = {}
-#: Those that this process has recorded and not yet seen committed.
+#: Keys that this process has recorded and not yet seen committed.
 _uncommitted: set[_Use] = set()
 #: The list of commit hooks with which each of them was last seen. Django makes another one at every
 #: rollback, to a savepoint too: while it is the same, the row is still there.
 _seen_with: dict[_Use, list[Any]] = {}
-#: Those that were not recorded when a search looked, and when to look again (monotonic seconds).
+#: Keys that had no fingerprint at a search, and when to check again (monotonic seconds).
 _absent: dict[_Use, float] = {}
 _ABSENT_FOR = 60.0
-#: What PostgreSQL says of a missing right; its drivers raise it as they do for a missing table.
+#: PostgreSQL's SQLSTATE for a missing privilege; drivers raise the same class as for a missing table.
 _DENIED = "42501"
 
 
@@ -181,9 +181,9 @@ def is_missing_table(error: Error) -> bool:
 
 
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
-    """Record the active keys while nothing else waits for it (Django's ``post_migrate``).
+    """Record the active keys at ``post_migrate``, so that no business transaction has to.
 
-    Rings that are missing, wrong or far away are left to the first write and the checks.
+    Rings that are missing, invalid or remote are left to the first write and the checks.
     """
     connection = connections[using]
     if KeyFingerprint._meta.db_table not in connection.introspection.table_names():
@@ -209,7 +209,7 @@ def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
         if _is_in_test_case(home):
             _verified[use] = now + KNOWN_FOR
             return
-        # Before the look: neither other threads nor the next value of a loop need to look too.
+        # Set before the query, so that other threads and the next value of a loop do not repeat it.
         _verified[use] = now + _RETRY_AFTER
     try:
         row = KeyFingerprint.objects.using(home).filter(ring=ring.name, kid=key.kid).first()
@@ -247,7 +247,7 @@ def _remember(use: _Use, home: str, now: float) -> None:
 
 
 def _is_in_test_case(home: str) -> bool:
-    """Inside Django's ``TestCase``, where a look would be a query too many for ``assertNumQueries``."""
+    """Whether this runs in Django's ``TestCase``, where verifying again would break ``assertNumQueries``."""
     blocks: list[Any] = connections[home].atomic_blocks
     return any(getattr(block, "_from_testcase", False) for block in blocks[:1])
 

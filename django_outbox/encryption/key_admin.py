@@ -1,4 +1,4 @@
-"""The address from which an admin site of one's own gets the page of the keys: docs/howto/admin.md."""
+"""The public import path of ``register``, for custom admin sites: docs/howto/admin.md."""
 
 from django_outbox.encryption.admin import register
 

@@ -118,7 +118,7 @@ class KeyReport:
     unreadable: list[Unreadable]
 
     def lines(self) -> Iterator[str]:
-        """For people."""
+        """The report as lines of text."""
         for ring, keys in self.keys.items():
             yield f"keyring {ring}"
             for kid, known in keys.items():

@@ -172,14 +172,14 @@ def load_topic_keys(provider: TopicKeyProvider, topic: str) -> tuple[Key, ...]:
 
 
 def _ask(provider: object, load: Callable[[str], Loaded], name: str) -> Loaded:
-    """Without the frames below: exception pages print their variables, and those hold keys."""
+    """Call the provider, and strip the traceback of its errors: exception pages would print the keys in it."""
     try:
         return load(name)
     except EncryptionError as error:
         error.place = error.place or name
         raise error.with_traceback(None) from None
     except Exception as error:
-        # Its text stays out of ours, which checks and logs repeat: it may hold what it was given.
+        # The provider's error text may hold keys, and checks and logs would repeat it.
         raise KeyringError(
             f"is out of reach: {type(provider).__name__} raised {type(error).__name__}.",
             cause="unreachable",

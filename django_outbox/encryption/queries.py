@@ -23,9 +23,9 @@ from django.db.models.lookups import Exact, In, IsNull
 from django.db.models.sql import Query
 from django.db.models.sql.subqueries import UpdateQuery
 
-#: Hand on one of the values that they are given, whole.
+#: Expressions that return one of their arguments unchanged.
 _CHOOSING = (Case, Coalesce)
-#: Hand on what they are given, or decide nothing by it.
+#: Expressions that pass their argument on without comparing it.
 _HANDING_ON = (ExpressionWrapper, Ref, Subquery, When)
 
 
@@ -196,7 +196,7 @@ def _flatten(expression: Any) -> Iterable[Any]:
     return expression.flatten() if hasattr(expression, "flatten") else [expression]
 
 
-# What computes.
+# Expressions that compute with stored values.
 
 
 def _conditions(query: Query) -> Iterator[Any]:

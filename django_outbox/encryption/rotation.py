@@ -1,4 +1,4 @@
-"""Other keys for stored values while the system runs.
+"""Key rotation: re-encrypt stored values while the system runs, and destroy unused keys.
 
 A source is whatever holds sealed values: a column of a model, or what another app registers. One pass walks
 it in batches by primary key and writes only where the stored text is still the one that was read. What is
@@ -213,8 +213,8 @@ def is_on(source: Source, alias: str) -> bool:
 def _has_table(model: Any, alias: str) -> bool:
     if model._meta.db_table in connections[alias].introspection.table_names():
         return True
-    # The list has none of another schema, and on some systems all in lower case: the table itself
-    # knows. One that is overlooked would have its keys destroyed.
+    # Introspection omits tables of other schemas, and some systems lower-case the names: so query the
+    # table. The keys of an overlooked table could be destroyed while in use.
     try:
         with transaction.atomic(using=alias):
             model._base_manager.using(alias).exists()
@@ -251,7 +251,7 @@ class Result:
 def reencrypt(
     source: Source, task: Task, report: Callable[[Step], None] = lambda step: None
 ) -> Result:
-    """Give every value of the source the primary key. ``report`` hears of each batch."""
+    """Re-encrypt every value of the source under the primary key. ``report`` is called after each batch."""
     result = Result()
     for _ in range(1 if task.dry_run else _MOST_PASSES):
         moved = 0
@@ -464,7 +464,7 @@ class FieldSource:
         return crypto.parse(raw).tag not in index.tags(text, using)
 
     def _has_to_open(self, task: Task) -> bool:
-        """Whether a value that looks as the task wants it may be another one.
+        """Whether values that name the primary keys still have to be opened to know that they are current.
 
         A tag by other normalisers looks like a right one, and a clear value may look like a sealed one.
         """
@@ -526,7 +526,7 @@ class FieldSource:
                 with transaction.atomic(using=using):
                     return len(changes) - self._update(changes, using), []
             except IntegrityError:
-                # A tag collided. Halving finds out whose; most batches do without.
+                # A tag collided. Bisecting the batch finds the row.
                 if len(changes) == 1:
                     reason = "another row has the same value, and it must be unique."
                     return 0, [Failure(changes[0].pk, reason)]

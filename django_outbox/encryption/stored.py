@@ -1,4 +1,4 @@
-"""The address of unopened values in pickled rows, as caches keep them."""
+"""The import path that pickled rows in caches name for unopened values."""
 
 from django_outbox.encryption.masking import SavedMask, StoredValue, Undecryptable, stored_values
 

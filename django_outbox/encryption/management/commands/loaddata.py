@@ -27,7 +27,7 @@ class Command(LoadData):
 
     def handle(self, *fixture_labels: Any, plaintext: bool = False, **options: Any) -> Any:
         """Load inside ``stored_values()`` unless all values are said to be clear."""
-        # Each database records its own, under ids of its own, as soon as it is migrated.
+        # Each database records its own fingerprints, under its own row ids, when it is migrated.
         options["exclude"] = [*options["exclude"], "django_outbox_encryption.KeyFingerprint"]
         with nullcontext() if plaintext else stored_values():
             try:

@@ -30,7 +30,7 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """What, where, and how gently."""
+        """The sources, the database, and the size of batches and pauses."""
         parser.add_argument(
             "sources",
             nargs="*",
