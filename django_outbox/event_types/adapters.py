@@ -1,4 +1,4 @@
-"""Other ways to write a payload down than a schema: pydantic, msgspec, dataclasses.
+"""Event types that are defined by a class instead of a JSON Schema: pydantic, msgspec, dataclasses.
 
 The library that makes the schema of a class also writes its instances: what is stored has the form that
 the schema names, and the class reads it back. None of the libraries is needed; each is used only where
@@ -80,7 +80,7 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
 
 
 class _UnprotectedSecret(ValueError):
-    """A secret stands where nothing protects it."""
+    """A pydantic secret is in a member that is not sealed."""
 
 
 @cache
@@ -94,7 +94,7 @@ def _writer(kind: Any) -> Callable[[Any, _IsProtected], Any] | None:
     try:
         return _read(kind)[0].write
     except ValueError:
-        # It is not what was registered: the topic's own schema judges it.
+        # The class is no registered event type: the topic's schema validates the payload.
         return lambda payload, _: dataclasses.asdict(payload)
 
 
@@ -165,7 +165,7 @@ class _Msgspec:
                 unfit = type(found.key_type).__name__.removesuffix("Type")
                 raise TypeError(f"the name of a member cannot be of type {unfit}")
             if name == "EnumType" and issubclass(found.cls, enum.Flag):
-                # It may be several of its members at once.
+                # A flag's value may combine several of its members.
                 for each in document["$defs"].values():
                     if each.get("title") == found.cls.__name__ and each.pop("enum", None):
                         each["type"] = "integer"
@@ -511,7 +511,7 @@ def _annotations(kind: Any, member: str, seen: set[Any]) -> Iterator[tuple[str, 
                 yield from _annotations(below, member, seen)
 
 
-#: By which TypedDict (also that of typing_extensions), NamedTuple and classes of attrs are known.
+#: Attributes that identify a TypedDict (also of typing_extensions), a NamedTuple and an attrs class.
 _TRAITS = ("__total__", "_field_defaults", "__attrs_attrs__")
 
 

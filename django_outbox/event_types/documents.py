@@ -182,7 +182,7 @@ def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
 
 
 def misfits(copies: Snapshot, published: Snapshot) -> list[str]:
-    """What another service sends and its event types, as they are registered here, do not take.
+    """Where the schemas that another service published are incompatible with their copies here.
 
     Topics that are not in both are left out: each service has some of its own.
     """

@@ -35,7 +35,7 @@ from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
 
-#: What no retry will change; a missing or disabled key may yet be put in place.
+#: Errors that no retry mends, unlike a missing or disabled key.
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
 #: Has the form of a sealed member.
 _ANY_SEALED = wrap("x.x.x.x.x")
@@ -45,7 +45,7 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     """The message with its payload checked, opened and brought to the newest registered version.
 
     A topic without event types comes back as it is, but for what another service has sealed. Raises ``UnknownSchemaVersion``,
-    ``InvalidReceivedPayload`` or ``MalformedMessage`` for what must be set aside, and
+    ``InvalidReceivedPayload`` or ``MalformedMessage`` for a message that no retry can mend, and
     ``UnknownKey`` or ``KeyDisabled`` where a key of this service's own is missing that may come.
     """
     __traceback_hide__ = True
@@ -73,7 +73,7 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
 
 
 def _read_undescribed(message: Message) -> Message:
-    """The message of a topic that nobody registered here. What another service has sealed tells its place.
+    """Read a message without an event type. Members that another service sealed are found by their wrapper.
 
     Only a key that was exported for the topic opens it. The service's own keyring may be the other's too, and a
     handler that keeps whatever comes would keep personal members in clear.

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 from django_outbox.encryption.crypto import WRAPPER, member_kid, wrap
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
 
-#: Modules that write dictionaries down, and ask each for its length.
+#: Serialisers, which call ``len()`` on every dictionary.
 _WRITERS = frozenset({"json.encoder", "celery.utils.saferepr"})
 
 
@@ -47,7 +47,7 @@ class SealedMember(dict[str, str]):
         return not self == other
 
     def __len__(self) -> int:
-        """Of the dictionary that is written down. Whoever else asks, also by ``if``, means the value."""
+        """1 for serialisers. Any other caller, a truth test too, means the sealed value and gets ``UnknownKey``."""
         caller = sys._getframe(1).f_globals.get("__name__")
         return 1 if caller in _WRITERS else self._refuse()
 

@@ -138,7 +138,7 @@ def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
 
 
 def is_strange(member: Member, topic: str, message_id: UUID | str) -> bool:
-    """Whether another service sealed this for an event of its own, so that here it is of no use to anybody."""
+    """Whether the member was sealed for another event, under a key that this service cannot use."""
     __traceback_hide__ = True
     token = member.value[WRAPPER]
     try:

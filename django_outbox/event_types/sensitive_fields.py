@@ -28,7 +28,7 @@ from django_outbox.event_types.schemas import (
 
 
 class Mark(StrEnum):
-    """What a schema can say of a member."""
+    """The schema keywords that make a member sensitive or forbidden."""
 
     SENSITIVE = "x-gdpr-sensitive"
     FORBIDDEN = "x-gdpr-forbidden"
@@ -48,15 +48,15 @@ class Member:
 
     @property
     def value(self) -> Any:
-        """What stands there."""
+        """The member's value."""
         return self.container[self.key]
 
     def place(self, topic: str, message_id: UUID | str) -> dict[str, Any]:
-        """What it is sealed for in an event of this topic and id, as arguments of ``open_member``."""
+        """The topic, message id and pointer that the member is bound to, as arguments of ``open_member``."""
         return {"topic": topic, "message_id": str(message_id), "pointer": self.pointer}
 
     def replace(self, value: Any) -> None:
-        """Put something else there, in the payload that was walked."""
+        """Replace the member's value in its payload."""
         self.container[self.key] = value
 
 
@@ -90,7 +90,7 @@ _NAMED = frozenset(
 )
 #: Keywords that quote payloads.
 _QUOTING = frozenset({"const", "default", "enum", "examples"})
-#: Keywords that may ask for what is sealed: a payload is not held against them as it travels.
+#: Keywords that may depend on a sealed value: the wire schema leaves them out.
 _OF_VALUES = frozenset({"not", "contains", "minContains", "maxContains"})
 
 
@@ -235,7 +235,7 @@ class SensitiveFields:
     # What is refused at registration.
 
     def _refuse_documents_within(self) -> None:
-        """References below an ``$id`` would begin there, and the marks they lead to be others."""
+        """Refuse a nested ``$id``: references below it would resolve to other schema nodes."""
         for where, node, _ in schema_objects(self._schema):
             if node is not self._schema and isinstance(node.get("$id"), str):
                 raise ValueError(
