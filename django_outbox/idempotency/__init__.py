@@ -1,1 +1,1 @@
-"""Once, although it is asked for twice: requests of HTTP clients, and calls to other systems."""
+"""Idempotency for incoming HTTP requests, and for calls to other systems."""

@@ -89,7 +89,7 @@ MAX_NAME = 100
 _ASK_AGAIN = timedelta(seconds=30)
 #: How long the worker that has an outcome waits for a database that is away: nobody else has it.
 _DATABASE_TIMEOUT: Final = timedelta(seconds=30)
-#: What a row says whose call took effect, but whose outcome is not in it.
+#: The ``last_error`` of a call that took effect, but whose outcome is not stored.
 _TOOK_EFFECT: Final = "the call took effect, and its outcome could not be stored"
 #: The only member of what is stored where a database's own JSON would refuse or change the outcome.
 _AS_TEXT: Final = "$json"
@@ -292,8 +292,8 @@ class _CallReservation:
     def _succeeded(self, outcome: Any) -> Any:
         """Store the outcome; returns what a later delivery will be given.
 
-        What json or the database raise may quote the outcome. So nothing of theirs is raised, nor inside
-        of their handlers: a chained error would hold it.
+        Errors of json and of the database may quote the outcome. So a new error is raised, outside of
+        any ``except`` block, where it would be chained to them.
         """
         __traceback_hide__ = True  # from error reports: the outcome may be personal
         self.took_effect = True
@@ -346,7 +346,7 @@ class _CallReservation:
 
 
 def _no_lease(state: CallState) -> dict[str, Any]:
-    """The columns of a call that no worker is at."""
+    """The columns of a call without a lease."""
     return {
         "state": state,
         "lease_token": None,

@@ -123,7 +123,7 @@ def _body(request: HttpRequest) -> Iterator[bytes]:
 def _form(request: HttpRequest) -> tuple[QueryDict, MultiValueDict[str, UploadedFile[Any]]]:
     if request.method == "POST":
         return request.POST, request.FILES
-    # Django reads the forms of other methods for nobody; the view finds the body as it came.
+    # Django parses forms only for POST. Parsing a copy leaves the body for the view.
     return request.parse_file_upload(request.META, BytesIO(request.body))
 
 
@@ -134,7 +134,7 @@ def _form(request: HttpRequest) -> tuple[QueryDict, MultiValueDict[str, Uploaded
 # committed, and a reservation whose lease has run out without one had no effect and is free again.
 
 REPLAYED = "Idempotent-Replayed"
-#: What describes the answer itself. Cookies, and what middleware adds, are made anew each time.
+#: The response headers that are stored. Cookies, and what middleware adds, are made anew each time.
 KEPT_HEADERS = frozenset(
     {
         "cache-control",
@@ -236,7 +236,7 @@ def reserve(
                 lambda: _take_over(rows, identity, fresh) or reservation
             )
         except StoredResponse.DoesNotExist:
-            continue  # given back since: once more
+            continue  # the reservation was released meanwhile
         except MessageInProgress:
             return _in_progress()
 
@@ -244,7 +244,7 @@ def reserve(
 def _take_over(
     rows: QuerySet[StoredResponse], identity: RequestIdentity, fresh: dict[str, Any]
 ) -> HttpResponse | None:
-    """The answer by the row that is there; None where it had run out and is reserved anew."""
+    """The response that the existing row calls for; None where the row had expired and is reserved anew."""
     is_answered = Q(status_code__isnull=False, expires_at__gt=DatabaseNow())
     is_live = Q(status_code=None, lease_expires_at__gt=DatabaseNow())
     with own_transaction(rows.db, _REMEDY):
@@ -266,7 +266,7 @@ def _take_over(
 def can_be_stored(response: HttpResponseBase) -> bool:
     """Whether the answer is final, and so is given to every retry.
 
-    Not where the server failed, nor where the client was told who to be or when to come again.
+    Server errors are not final, nor are statuses that ask the client to authenticate or to retry.
     """
     return response.status_code < 500 and response.status_code not in _TRY_AGAIN
 
