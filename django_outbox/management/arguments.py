@@ -31,7 +31,7 @@ from django_outbox.times import moment_or_age
 
 @contextmanager
 def database_errors_in_words() -> Iterator[None]:
-    """Raise ``CommandError`` for what people can act on; a mistake of ours stays as it is.
+    """Raise ``CommandError`` for database errors that an operator can mend; others keep their traceback.
 
     Also a decorator.
     """
@@ -207,14 +207,14 @@ def _moment(given: datetime | timedelta | None) -> datetime | None:
 LEFT_ALONE = 3
 #: The exit status after Ctrl-C, as shells have it.
 INTERRUPTED = 130
-#: Lines that --dry-run shows of what the messages are.
+#: Groups of messages that --dry-run lists.
 _GROUPS = 10
 #: Seconds between two lines of progress where the output is no terminal.
 _PROGRESS = 10.0
 
 
 class MessageGroup(NamedTuple):
-    """What tells messages apart for people."""
+    """The columns by which --dry-run groups messages."""
 
     status: str
     topic: str
@@ -223,7 +223,7 @@ class MessageGroup(NamedTuple):
 
 
 class ActionCommand(BaseCommand):
-    """Chooses messages and does one thing to them in chunks, or says what it would do."""
+    """Applies an action to the selected messages in chunks, or previews it."""
 
     action: ClassVar[Action]
     done: ClassVar[str]
@@ -265,17 +265,17 @@ class ActionCommand(BaseCommand):
             )
 
     def takes(self, selection: Selection) -> Q:
-        """Which of the selected messages it is done to."""
+        """The condition that selected messages must meet for the action."""
         return self.action.takes
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
-        """Do it to what is found."""
+        """Apply the action to the messages that the search finds."""
         return self.action.apply(search, reason=options.get("reason", ""), progress=progress)
 
     def groups(
         self, found: Counter[MessageGroup], options: dict[str, Any]
     ) -> Counter[MessageGroup]:
-        """How many of the messages that were found would be changed, by what they are."""
+        """How many of the found messages would be changed, by group."""
         return found
 
     def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
@@ -327,11 +327,11 @@ class ProgressLine:
             self._stream.write("")
 
     def __call__(self, seen: int) -> None:
-        """So many messages are done with."""
+        """Report the number of messages processed so far."""
         self._write(messages_in_words(seen))
 
     def looked_through(self, rows: int) -> None:
-        """So many rows were looked through for them."""
+        """Report the number of rows searched so far."""
         self._write(f"Looked through {rows:,} rows")
 
     def _write(self, text: str) -> None:

@@ -1,4 +1,4 @@
-"""``manage.py outbox_discard``: set messages aside for good."""
+"""``manage.py outbox_discard``: give messages up for good."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django_outbox.operations.changes import DISCARD
 
 
 class Command(ActionCommand):
-    """Dead, and where asked for pending, to discarded."""
+    """Discards dead messages, and with ``--status pending`` pending ones."""
 
     help = (
         "Discards dead messages, and with --status pending those that nobody shall receive. What they"

@@ -123,7 +123,7 @@ class Command(ProcessCommand):
 
 @contextmanager
 def _watchers(options: Mapping[str, Any], settings: OutboxSettings) -> Iterator[list[Watcher]]:
-    """Who is told how the relay is: the files that were asked for, and the service manager."""
+    """The watchers of the relay's health: liveness file, readiness file, and service manager."""
     watchers: list[Watcher] = []
     with ExitStack() as files:
         if path := options["liveness_file"]:

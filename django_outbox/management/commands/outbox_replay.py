@@ -18,7 +18,7 @@ from django_outbox.routing import EVENT_KINDS
 
 
 class Command(ActionCommand):
-    """Published to pending; or, to one consumer alone, sent at once."""
+    """Makes published messages pending, or sends them at once to a single consumer."""
 
     help = (
         "Sends published messages again, under the same message ids: to every consumer, through the"

@@ -7,7 +7,7 @@ from django_outbox.operations.changes import REQUEUE
 
 
 class Command(ActionCommand):
-    """Dead to pending, and where asked for the waiting ones: due now."""
+    """Makes dead messages pending, and with ``--status pending`` retrying ones due now."""
 
     help = (
         "Makes dead messages pending again, due now, their attempts starting over; with --status"
