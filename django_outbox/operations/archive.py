@@ -1,4 +1,4 @@
-"""What pruning hands over before it deletes: messages on their way out of the table.
+"""The archive, which gets messages before pruning deletes them.
 
 An archive is a callable that takes a batch of ``ArchivedMessage`` and returns when they are safe. Where
 it raises, nothing of the batch is deleted. A batch may come again, after a crash between the two: an
@@ -54,7 +54,7 @@ class Archive(Protocol):
     """Keeps messages. Made once for each pruning."""
 
     def __call__(self, rows: Sequence[ArchivedMessage]) -> object:
-        """Keep them, and return when they are safe. Called with none never, outside of transactions."""
+        """Store the messages durably, then return. Never called with an empty batch or in a transaction."""
         ...
 
 
@@ -97,7 +97,7 @@ class ArchiveInUse:
                 returned.close()
                 raise TypeError("an async function keeps nothing unless it is awaited")
         except Exception as error:
-            # Its text may hold what is in the messages: the type has to do.
+            # The error's text may quote messages, so only its type is reported.
             raise ArchiveFailed(self._name, len(found), error) from error
         return ids
 

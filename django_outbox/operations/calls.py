@@ -15,11 +15,11 @@ from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
 
 
 def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
-    """Those of each database that this project's consumers are known to write to."""
+    """The unresolved calls of each database that this project's consumers are known to write to."""
     aliases = {router.db_for_write(ExternalCall), *map(inbox_alias, all_consumers())}
     for alias in sorted(aliases):
         if router.allow_migrate_model(alias, ExternalCall):
-            # The states once more: they lead to the index.
+            # The redundant condition on the state lets the planner use the index.
             states = (CallState.RESERVED, CallState.UNKNOWN)
             yield ExternalCall.objects.using(alias).unresolved().filter(state__in=states)
 
@@ -35,7 +35,7 @@ def resolve(
     """
     said = "said to have taken effect" if took_effect else "said to have had no effect"
     note = f"{said}: {' '.join(reason.split())}" if reason.strip() else said
-    # Should a worker come back that everybody took for gone, what it knows counts more.
+    # A worker that was presumed dead can still overwrite a call that is resolved as failed.
     return calls.unresolved().update(
         state=CallState.SUCCEEDED if took_effect else CallState.FAILED,
         outcome=to_stored(outcome) if took_effect else None,

@@ -19,10 +19,10 @@ from django_outbox.routing import Kind
 
 #: Rows a transaction: short enough that relays, which take turns with it, hardly wait.
 CHUNK = 1_000
-#: What ``last_error`` keeps of a reason.
+#: Characters of a reason that ``last_error`` keeps.
 REASON_LENGTH = 500
 
-#: What an operation is done to.
+#: The messages that an operation is applied to.
 Messages: TypeAlias = OutboxMessageQuerySet | Search
 #: Called after each chunk with the number of messages looked at so far.
 Progress: TypeAlias = Callable[[int], object]
@@ -182,20 +182,20 @@ class Action:
     """One of the operations, as commands and the admin offer it."""
 
     name: str
-    """Also that of the command, and of the permission: ``requeue_outboxmessage``."""
+    """Names the command and the permission too: ``requeue_outboxmessage``."""
     run: Callable[..., Changed]
     takes: Q
-    """What it changes, but for what is in flight."""
+    """The condition for messages that the action changes, unless they are in flight."""
     statuses: tuple[Status, ...]
-    """What can be chosen; the first one by default."""
+    """The statuses that can be selected; the first is the default."""
     is_for_tried: bool = False
-    """Whether it takes no pending message that was never tried."""
+    """Whether the action skips pending messages that were never tried."""
     keeps_reason: bool = False
 
     def apply(
         self, messages: Messages, *, reason: str = "", progress: Progress | None = None
     ) -> Changed:
-        """Do it, a chunk of messages a transaction."""
+        """Run the action, with one transaction for each chunk of messages."""
         given = {"reason": reason} if self.keeps_reason else {}
         return self.run(messages, progress=progress, **given)
 

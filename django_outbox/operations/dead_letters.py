@@ -1,4 +1,4 @@
-"""What people do with dead letters: look at them, put them back to work, discard them."""
+"""List, requeue and discard dead letters."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SHOWN: Final = 1_000
 
 
 def dead_letters() -> DeadLetterStore:
-    """Where this service's consumers leave what they give up. Raises ``ImproperlyConfiguredOutbox``."""
+    """The dead-letter store of this service's brokers. Raises ``ImproperlyConfiguredOutbox``."""
     # Here, because web processes count letters only when somebody asks, and the brokers' clients are large.
     from django_outbox.rabbitmq.dead_letters import RabbitMQDeadLetters
     from django_outbox.rabbitmq.topology import connection_settings
@@ -52,7 +52,7 @@ def count_dead_letters() -> dict[str, int | None]:
     """How many letters wait in each queue of this service; None where the broker does not say. Raises nothing."""
     try:
         store = dead_letters()
-    except ImproperlyConfiguredOutbox:  # the system checks say what is wrong, if this is
+    except ImproperlyConfiguredOutbox:  # the system checks report wrong settings
         return {}
     queues = store.queues()
     try:
@@ -162,7 +162,7 @@ def change(
 
 
 def shortfall(queue: str, visit: Visit) -> str:
-    """What people have to know of a visit that did not do all it was to do."""
+    """The error text for a visit that was interrupted or could not requeue letters; otherwise empty."""
     if visit.interruption:
         return (
             f"Ended early in {queue!r}: {visit.interruption}. Nothing is lost; what was done last may be here"
@@ -174,7 +174,7 @@ def shortfall(queue: str, visit: Visit) -> str:
     )
 
 
-# What a letter says.
+# The content of a dead letter.
 
 
 def read(letter: DeadLetter) -> Message:

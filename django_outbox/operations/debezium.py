@@ -39,7 +39,7 @@ _ATTRIBUTES = {
 _SMT = "org.apache.kafka.connect.transforms"
 _STRINGS = "org.apache.kafka.connect.storage.StringConverter"
 _PARTS = ("key", "value", "header")
-#: Before a Kafka topic has taken its place.
+#: The prefix of a topic that no RegexRouter has mapped to a Kafka topic yet.
 _UNROUTED = "outbox:"
 
 
@@ -48,7 +48,7 @@ class ConnectorTarget:
     """Where the routes have Debezium publish to, and what Debezium Server is told of it."""
 
     prefix: str
-    """Of the attributes' headers."""
+    """The prefix of the CloudEvents headers."""
     topics: Mapping[str, str]
     """Topic pattern -> Kafka topic; empty: the topic itself is the routing key."""
     sink: Mapping[str, str]
@@ -186,7 +186,7 @@ def _transforms(to: ConnectorTarget) -> dict[str, str]:
             "route.topic.regex": "(.*)",
             "route.topic.replacement": "$1",
         },
-        # The router's own, beside which one of the caller's with this name would be lost.
+        # Drop the router's "id" header: it would hide a header of that name that the producer set.
         "id": {"type": f"{_SMT}.DropHeaders", "headers": "id"},
     }
     constant = {

@@ -59,7 +59,7 @@ def _enqueue(batch: Sequence[Any], event_of: Callable[[Any], object]) -> None:
     try:
         enqueue_many(_events(batch, event_of))
     except RefusedMessage as refused:
-        # A known message id shows in the database, which does not say whose it is.
+        # The database reports a duplicate message id without the row, so the position may be None.
         at, refused.position = refused.position, None
         row = f"A row of {batch[0]._meta.label}" if at is None else _name(batch[at])
         raise ImportStopped(f"{row} is refused as an event: {refused}") from refused

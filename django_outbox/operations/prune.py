@@ -130,7 +130,7 @@ def _aliases() -> list[str]:
 
 
 def _server(alias: str) -> tuple[Any, ...]:
-    """Two aliases may lead to one database."""
+    """The server and the name of a database: equal for two aliases of the same one."""
     settings = connections[alias].settings_dict
     return tuple(str(settings[key]) for key in ("ENGINE", "HOST", "PORT", "NAME"))
 
@@ -160,7 +160,7 @@ def _months(alias: str) -> Partitions | None:
 
 
 def _drop_months(months: Partitions, is_archived: bool, *, dry_run: bool) -> list[str]:
-    """Make the next months, and drop those that are done with; returns their names."""
+    """Create the next monthly partitions and drop the expired ones; returns the names of the dropped."""
     retention = outbox_settings().retention
     # What an archive has to see first is deleted row by row; then the month is empty.
     kept = None if is_archived else {name: getattr(retention, name) for name in _STATUSES}
@@ -186,7 +186,7 @@ def _due_rows(
             order = ("published_at",) if status is Status.PUBLISHED else ("published_at", "id")
             settled = messages.filter(status=status).order_by(*order)
             if is_partitioned and status is Status.PUBLISHED:
-                # Whole months go at once. Row by row go only those that something holds back.
+                # Partitions are dropped whole. Rows are deleted only from a partition that is overdue.
                 settled = settled.filter(
                     created_at__lt=month_of(read_clock(alias) - age - _HELD_UP)
                 )
@@ -250,7 +250,7 @@ def _delete_rows(due: QuerySet[Any]) -> int:
             database.walk_indexes(cursor)
             ids = sorted(locked.all())
             if ids:
-                # Where somebody listens to every deletion, Django loads the rows to tell them: keys do.
+                # With a receiver of delete signals Django loads the rows: load only their keys.
                 rows = due.model._base_manager.using(due.db).filter(pk__in=ids)
                 rows.only("pk").delete()
         return len(ids)

@@ -42,7 +42,7 @@ from django_outbox.routing import EVENT_KINDS, matches
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """What sends to one consumer."""
+    """The publisher that reaches one consumer, and the topics that the consumer takes."""
 
     publisher: Publisher | QueuePublisher
     takes: Callable[[str], bool]
@@ -51,7 +51,7 @@ class Destination:
 
 @contextmanager
 def destination_of(name: str, queue: str = "") -> Iterator[Destination]:
-    """The consumer's, or that of the queue where one is given; connections end with the block.
+    """The destination of the consumer, or of the given queue; connections end with the block.
 
     Raises ``NoQueueOfConsumer`` where it is not clear, ``ImproperlyConfiguredOutbox`` where no broker is.
     """

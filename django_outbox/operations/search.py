@@ -1,4 +1,4 @@
-"""Find messages by what no index knows, however large the table is.
+"""Find messages by unindexed columns, however large the table is.
 
 Topics, errors and times of creation are in no index. A search by them is a series of capped queries: each
 query reads a bounded number of rows, along an index, and the next one goes on from the id where it ended.
@@ -23,9 +23,9 @@ from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
 #: Rows of the table that one statement looks through.
 ROWS_PER_QUERY = 100_000
-#: Rows of an index that one statement looks through, where that is all there are of a kind.
+#: Rows of an index up to which one query reads them all.
 AT_ONCE = 300_000
-#: Rows by which a place in time is found exactly enough, and the time by which it is widened.
+#: The precision, in rows, of the bisection for a time; and the margin around that time.
 NEAR = 1_000
 _AROUND = timedelta(hours=1)
 #: Characters of an error by which messages are told apart.
@@ -72,7 +72,7 @@ class IndexRows:
 
 
 class _CappedQuery(NamedTuple):
-    """What one statement looks through."""
+    """The rows that one query reads."""
 
     parts: Sequence[QuerySet[Any, Any]] = ()
     """Rows of indexes; without any, those of the table within ``bounds``."""
@@ -87,18 +87,18 @@ class Search:
 
     wanted: OutboxMessageQuerySet
     sources: Sequence[IndexRows] = ()
-    """They hold all that is wanted; none: it can be anywhere in the table."""
+    """Index ranges that together hold all wanted rows; empty: the whole table is searched."""
     after: int = 0
     """Only rows with a higher id."""
     before: int | None = None
     """Only rows with a lower id."""
     on_progress: Callable[[int], object] | None = None
-    """Told, after each query, how many rows were looked through."""
+    """Called after each query with the number of rows searched so far."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
     ) -> Iterator[QueryResult]:
-        """What is found. Ends early at ``most`` messages, and begins no query after so many seconds."""
+        """The result of each query. Ends early at ``most`` messages, and begins no query after ``seconds``."""
         until = None if seconds is None else monotonic() + seconds
         wanted = self.wanted.filter(_between(self.after, self.before))
         looked_through = 0
@@ -176,7 +176,7 @@ def _between(after: int, before: int | None) -> Q:
 
 
 def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet]) -> list[bool]:
-    """Whether each of these can be looked through at once."""
+    """Whether each part has at most ``AT_ONCE`` rows."""
     behind = [Question(rows.values("id")[AT_ONCE : AT_ONCE + 1]) for rows in parts]
     _now, *numbers = database_for(alias).answers(behind)
     return [number == 0 for number in numbers]
@@ -201,7 +201,7 @@ def _read(
 def rows_of_time(
     alias: str, since: datetime | None, until: datetime | None
 ) -> tuple[int, int | None]:
-    """Between which ids the messages lie that were enqueued then, for who has no time to look everywhere.
+    """The range of ids of the messages enqueued in this period, to narrow a search that ran out of time.
 
     Ids and times go up together, but for as long as a statement that writes many may take.
     """

@@ -29,7 +29,7 @@ def every_message() -> OutboxMessageQuerySet:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """Messages chosen by what people know of them. A filter that is not given narrows nothing."""
+    """Filters on messages. A filter that is not given narrows nothing."""
 
     statuses: frozenset[Status] = frozenset()
     """Empty: whatever the status."""
@@ -48,7 +48,7 @@ class Selection:
     message_ids: tuple[UUID, ...] = ()
     correlation_id: str = ""
     index_tags: tuple[str, ...] = field(default=(), repr=False)
-    """Tags of a person's value, from ``event_types.tags``; never the value itself."""
+    """Tags of a person's value, from ``event_types.sealing.tags_to_search``; never the value itself."""
     after: int = 0
     """Only rows with a higher id: where a search that ended early goes on, the oldest first."""
     before: int = 0
@@ -108,7 +108,7 @@ class Selection:
             yield "before", _("older than"), _("message no. %d") % self.before
 
     def describe(self) -> str:
-        """For people, in one line."""
+        """The filters as one line of text."""
         named = {"state", "statuses"}  # their values say what they are
         parts = [
             value if name in named else f"{label} {value}" for name, label, value in self.parts()
@@ -142,8 +142,8 @@ class Selection:
         statuses = self.statuses or ({self.state.status} if self.state else set(Status))
         names = [name for name in ("aggregate_id", "correlation_id") if getattr(self, name)]
         if names:
-            # Aggregates and correlation ids are indexed once a message is settled. Said once more that they
-            # are not empty, it is the index's condition.
+            # Aggregates and correlation ids are indexed once a message is settled. Excluding empty ones is
+            # redundant, but it is the condition of the partial index.
             settled = messages.exclude(status=Status.PENDING)
             for name in names:
                 settled = settled.filter(**{name: getattr(self, name)}).exclude(**{name: ""})
@@ -156,7 +156,7 @@ class Selection:
         return [
             self._pending(messages, is_tried=is_tried)
             if status is Status.PENDING
-            # Only published rows have a time. Said once more, the index gives the others by their ids.
+            # ``published_at IS NULL`` is redundant, but lets the index return the rows in id order.
             else IndexRows(
                 messages.filter(status=status, published_at=None), MessageState.DEAD.index_order
             )

@@ -1,4 +1,4 @@
-"""What a message is now, which others of its aggregate it waits for, and what its error means."""
+"""The state of a message, which others of its aggregate block it, and what its error means."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class MessageState(TextChoices):
 
     @property
     def status(self) -> Status:
-        """The column that it is derived from, among others."""
+        """The value of the ``status`` column in this state."""
         return Status(self.value) if self in _SETTLED else Status.PENDING
 
     @property
@@ -44,7 +44,7 @@ class MessageState(TextChoices):
         """The columns by which an index orders the messages of this state, before their ids."""
         if self in _SETTLED:
             return ("published_at",)
-        # Few among many pending ones, and mostly due after them: walking along the due times would pass
+        # Tried messages are few, and mostly due after the other pending ones: the index of due times would pass
         # all of the others first.
         is_tried = self in (MessageState.RETRYING, MessageState.IN_FLIGHT)
         return ("aggregate_type", "aggregate_id") if is_tried else ("available_at",)
@@ -52,7 +52,7 @@ class MessageState(TextChoices):
     def messages(self, messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
         """Those of the messages that are in this state."""
         found = cast("OutboxMessageQuerySet", getattr(messages, self.value)())
-        # Only published rows have a time. Said once more, the index gives the others by their ids.
+        # ``published_at IS NULL`` is redundant, but lets the index return the rows in id order.
         is_set_aside = self in (MessageState.DEAD, MessageState.DISCARDED)
         return found.filter(published_at=None) if is_set_aside else found
 
@@ -73,7 +73,7 @@ _MEANINGS: dict[MessageState, Promise] = {
 
 
 def with_state(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-    """Each with what ``state_of`` needs: the database's time, and whether order blocks it."""
+    """Annotate what ``state_of`` needs: the database's time, and whether ordering blocks the message."""
     blocked = Case(When(IsBlocked(), then=True), default=False, output_field=BooleanField())
     return messages.annotate(clock=DatabaseNow(), is_blocked=blocked)
 

@@ -71,7 +71,7 @@ class Count:
 def count_messages(
     messages: OutboxMessageQuerySet,
 ) -> tuple[datetime, datetime | None, dict[str, Count]]:
-    """When it is for the database, since when its oldest due message has been due, and the counts."""
+    """The database's time, the due time of the oldest due message, and the counts by state."""
     # Each in the order of the index that serves it: a LIMIT without an order could begin at the end of
     # the table where there are none.
     states: dict[str, _Query] = {
@@ -164,7 +164,7 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
     )
     merged: dict[tuple[str, str], FailureGroup] = {}
     for (head, topic), count, oldest, looked_at in groups:
-        # What people have noted stands on lines below.
+        # Only the first line is the error; reasons that people gave follow below it.
         error = head.partition("\n")[0].strip()
         since = as_moment(oldest, connection)
         if known := merged.get((error, topic)):
@@ -251,7 +251,7 @@ def _per_minute(
 
 # How many messages were published in each of the last minutes, for a glance at the trend.
 
-#: The minutes that are told, the present one included.
+#: The minutes that the chart shows, the present one included.
 MINUTES = 30
 
 
@@ -290,11 +290,11 @@ def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple
     return tuple(Minute(moment, found.get(moment, 0)) for moment in begins)
 
 
-# All of it together.
+# The statistics as a whole.
 
 #: Relays that are listed, the last seen first; pruning forgets them after a day.
 _RELAYS = 1_000
-#: For so long a relay that vanished is missed. Then nobody has wanted it back.
+#: How long a relay that vanished is reported as missing.
 MISSED = timedelta(hours=1)
 
 
@@ -322,7 +322,7 @@ class OpenCalls:
 
     count: Count
     oldest: timedelta | None
-    """Since when nothing was heard of the one that has been so for longest; None: there is none."""
+    """The time since the oldest unresolved call was last updated; None: there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,7 +350,7 @@ class Stats:
     Only ``with_dead_letters`` asks."""
 
     def with_dead_letters(self) -> Stats:
-        """The same, and what the broker says: it may take two seconds not to answer."""
+        """These statistics with the broker's counts of dead letters. An unreachable broker costs two seconds."""
         return replace(self, dead_letters=count_dead_letters())
 
     @property
@@ -382,7 +382,7 @@ class Stats:
         return tuple(sorted(aliases))
 
     def as_json(self) -> dict[str, Any]:
-        """The same as JSON takes it. The keys are stable: docs/reference/commands.md lists them."""
+        """The statistics as JSON-like Python. The keys are stable: docs/reference/commands.md lists them."""
         return {
             "taken_at": self.taken_at.isoformat(),
             "counts": {
@@ -429,7 +429,7 @@ class Stats:
 
 
 def collect_stats(*, database: str | None = None) -> Stats:
-    """Look at the outbox of this alias, by default the one that is written to."""
+    """The statistics of the outbox in this database, by default the one that is written to."""
     alias = database or outbox_alias()
     messages = OutboxMessage.objects.using(alias)
     taken_at, oldest_due_at, counts = count_messages(messages)
@@ -496,7 +496,7 @@ def _seconds(duration: timedelta | None) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class HealthLimits:
-    """What is still well."""
+    """The thresholds up to which the outbox counts as healthy."""
 
     max_age: timedelta
     """How long a message may be due, and the outcome of a call to another system unknown."""
@@ -528,7 +528,7 @@ def database_trouble(alias: str, error: Exception) -> Trouble:
 
 
 def is_too_old(age: timedelta | None, limit: timedelta) -> bool:
-    """Whether something has been so for longer than is well."""
+    """Whether there is an age, and it exceeds the limit."""
     return age is not None and age > limit
 
 

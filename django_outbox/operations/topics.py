@@ -1,7 +1,7 @@
 """Where each topic goes: event types, routes, bindings, queues and consumers held against each other.
 
-What leads nowhere is seldom wrong in itself: other services have queues and send events too. It is said
-because nothing else says it before a message is lost sight of.
+A dead end need not be a mistake: other services have queues and send events too. It is reported
+because otherwise it shows only when a message goes missing.
 """
 
 from __future__ import annotations
