@@ -142,7 +142,7 @@ def test_every_list_reads_a_bounded_number_of_rows_by_index(
         # Reading a table of this size from end to end would be right: asked is whether it is needed.
         cursor.execute("SET enable_seqscan = off")
     client = browse(*EVERY_PERMISSION)
-    # A statement walks along one window, or reads what there is of a state where that is little; what holds
+    # A statement reads a capped range, or reads what there is of a state where that is little; what holds
     # others back is read beside it.
     most = 6_000
     look_at_every_list(client, most)
