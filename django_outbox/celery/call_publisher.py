@@ -16,10 +16,10 @@ from kombu import Queue
 from django_outbox.amqp import bucket_of
 from django_outbox.celery.calls import StoredCall, stored_call
 from django_outbox.celery.publisher import (
-    Address,
     CeleryOptions,
     TaskCall,
     TaskPublisher,
+    TaskRoute,
     speaks_amqp,
 )
 from django_outbox.encryption.exceptions import EncryptionError
@@ -149,8 +149,8 @@ def _tell(app: Any, calls: Iterable[StoredCall]) -> None:
                 events.publish("task-sent", call.sent_event, producer, **retrying)
 
 
-def _address(call: StoredCall, queue: Queue | None) -> Address:
+def _address(call: StoredCall, queue: Queue | None) -> TaskRoute:
     """Where the message goes. One that RabbitMQ was to delay has waited in the table."""
     if call.exchange == _DELAYED_EXCHANGE:
-        return Address(_DELIVERY_EXCHANGE, _DELAY.sub("", call.routing_key), queue)
-    return Address(call.exchange, call.routing_key, queue)
+        return TaskRoute(_DELIVERY_EXCHANGE, _DELAY.sub("", call.routing_key), queue)
+    return TaskRoute(call.exchange, call.routing_key, queue)

@@ -142,7 +142,7 @@ def _tasks(value: Any) -> Mapping[str, str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class TaskRoute:
     """Where a call goes."""
 
     exchange: str
@@ -157,7 +157,7 @@ class TaskCall:
 
     message: Message
     """What it was made of."""
-    address: Address
+    address: TaskRoute
     headers: Mapping[str, Any] = field(repr=False)
     properties: Mapping[str, Any] = field(repr=False)
     """By their AMQP names."""
@@ -177,12 +177,12 @@ def speaks_amqp(app: Celery) -> bool:
     return bool(app.connection_for_write().transport.driver_type == "amqp")
 
 
-def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str) -> Address:
+def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str) -> TaskRoute:
     """Where the call of a task goes. Raises ``QueueNotFound`` where the app knows no such queue."""
     if options.exchange:
-        return Address(options.exchange, options.routing_key or topic)
+        return TaskRoute(options.exchange, options.routing_key or topic)
     if app is None:
-        return Address("", options.queue)
+        return TaskRoute("", options.queue)
     return _as_celery_would(
         app.amqp.router.route({"queue": options.queue} if options.queue else {}, task)
     )
@@ -202,15 +202,15 @@ def connection_options(app: Celery) -> dict[str, Any]:
     return options
 
 
-def _as_celery_would(route: dict[str, Any]) -> Address:
+def _as_celery_would(route: dict[str, Any]) -> TaskRoute:
     queue: Any = route.get("queue")
     exchange, key = route.get("exchange"), route.get("routing_key")
     kind = getattr(getattr(queue, "exchange", None), "type", None) or "direct"
     if queue is not None and kind == "direct" and not (exchange and key):
-        return Address("", queue.name, queue)
+        return TaskRoute("", queue.name, queue)
     if exchange is None:
         exchange, key = queue.exchange.name, key or queue.routing_key
-    return Address(exchange or "", key or "", queue)
+    return TaskRoute(exchange or "", key or "", queue)
 
 
 def _url(url: str, *, tls: bool) -> str:

@@ -42,9 +42,9 @@ from django_outbox.consumers.headers import (
 from django_outbox.consumers.inbox import failure_of, inbox_alias, process_once
 from django_outbox.consumers.policy import (
     Ack,
-    DeadLetter,
     Failed,
     Failure,
+    GiveUp,
     Postpone,
     Prefetch,
     Result,
@@ -301,7 +301,7 @@ class ConsumerMixin:
             match disposition_of(result, self._attempts, self.retry_policy):
                 case Ack(processed):
                     return processed.name.lower()
-                case DeadLetter(reason):
+                case GiveUp(reason):
                     raise self._give_up(reason, error)
                 case Postpone(delay, reason, is_outage=True) if (
                     time.monotonic() + delay.total_seconds() < patient_until

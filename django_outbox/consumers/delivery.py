@@ -26,10 +26,10 @@ from django_outbox.consumers.inbox import (
 )
 from django_outbox.consumers.policy import (
     Ack,
-    DeadLetter,
     Disposition,
     Failed,
     Failure,
+    GiveUp,
     Processed,
     Result,
     disposition_of,
@@ -100,7 +100,7 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
         return Ack(result)
     disposition = disposition_of(result, message.attempt, retry_policy(consumer))
     # A dead letter is logged by the receiver: another consumer of the message may want it again.
-    if not isinstance(disposition, Ack | DeadLetter):
+    if not isinstance(disposition, Ack | GiveUp):
         logger.info(
             "%s: %s: again in %.1f s: %s",
             consumer.name,
@@ -119,10 +119,10 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     """
     reason = "topic is taken by no consumer of this queue"
     if is_ordered:
-        return DeadLetter(reason)
+        return GiveUp(reason)
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
     disposition = disposition_of(failed, message.attempt, outbox_settings().consumers.retry)
-    if not isinstance(disposition, Ack | DeadLetter):
+    if not isinstance(disposition, Ack | GiveUp):
         logger.warning(
             "%s (%r) comes again in %.1f s: its %s",
             message.id,
@@ -258,7 +258,7 @@ class _Batch:
         self._on_failure(message, error, failed)
         if self._in_order:
             disposition = disposition_of(failed, message.attempt, retry_policy(self.declared))
-            self.is_over = not isinstance(disposition, DeadLetter)
+            self.is_over = not isinstance(disposition, GiveUp)
 
     def process_all(self, received: Sequence[_Received]) -> None:
         """Process them, no more at a time than the consumer takes."""

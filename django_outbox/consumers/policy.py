@@ -96,13 +96,13 @@ class Postpone:
 
 
 @dataclass(frozen=True, slots=True)
-class DeadLetter:
+class GiveUp:
     """Move it to the dead-letter queue with the reason, for a person to look at."""
 
     reason: str
 
 
-Disposition: TypeAlias = Ack | RetryLater | Postpone | DeadLetter
+Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp
 """What the receiver does with a delivery."""
 
 
@@ -125,10 +125,10 @@ def disposition_of(
             return Postpone(delay, reason, is_outage=True)
         case Failure.RAISED | Failure.UNKNOWN_TOPIC | Failure.UNKNOWN_VERSION:
             if attempt >= policy.max_attempts:
-                return DeadLetter(f"{reason}, attempt {attempt} of {policy.max_attempts}")
+                return GiveUp(f"{reason}, attempt {attempt} of {policy.max_attempts}")
             return RetryLater(retry_delay(attempt, policy, rng), reason)
         case Failure.REJECTED | Failure.MALFORMED | Failure.INVALID:
-            return DeadLetter(reason)
+            return GiveUp(reason)
         case _ as never:
             assert_never(never)
 
@@ -145,7 +145,7 @@ def combined(dispositions: Sequence[Disposition]) -> Disposition:
         again = [each for each in dispositions if isinstance(each, kind)]
         if again:
             return max(again, key=lambda each: each.delay)
-    given_up = (each for each in dispositions if isinstance(each, DeadLetter))
+    given_up = (each for each in dispositions if isinstance(each, GiveUp))
     handled = (each for each in dispositions if each == Ack(Processed.HANDLED))
     return next(given_up, next(handled, dispositions[0]))
 

@@ -30,8 +30,8 @@ from django_outbox.consumers.delivery import (
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.policy import (
     Ack,
-    DeadLetter,
     Disposition,
+    GiveUp,
     Postpone,
     Processed,
     RetryLater,
@@ -113,7 +113,7 @@ class Received(Generic[D]):
 
 
 @dataclass(slots=True)
-class Waiting(Generic[D]):
+class WaitingLane(Generic[D]):
     """A lane whose first delivery waits in its place."""
 
     first: D
@@ -143,7 +143,7 @@ class Receiver(ABC, Generic[D]):
         """How many deliveries are handled together."""
         self.timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
         self.on_turn = on_turn
-        self.waiting: dict[Hashable, Waiting[D]] = {}
+        self.waiting: dict[Hashable, WaitingLane[D]] = {}
         """By lane."""
         self._where = where
         self._warned: set[str] = set()
@@ -229,7 +229,7 @@ class Receiver(ABC, Generic[D]):
                 left.extendleft(reversed(self._handle_batch(together)))
                 together, taken_by = [], {}
             elif received is None:
-                self.settle(delivery, DeadLetter(fault), 1)
+                self.settle(delivery, GiveUp(fault), 1)
             elif batch:
                 together.append(received)
                 taken_by[lane] = batch
@@ -262,7 +262,7 @@ class Receiver(ABC, Generic[D]):
     def wait(self, delivery: D, delay: timedelta, go_on: Callable[[], object]) -> None:
         """Have a delivery wait in its place, and its lane with it; then ``go_on``."""
         until = monotonic() + delay.total_seconds()
-        self.waiting[self.lane_of(delivery)] = Waiting(delivery, until, go_on)
+        self.waiting[self.lane_of(delivery)] = WaitingLane(delivery, until, go_on)
 
     def _lines_up(self, delivery: D) -> bool:
         """Whether its lane waits: then it does too, behind the others."""
@@ -309,7 +309,7 @@ class Receiver(ABC, Generic[D]):
             again = received.at_attempt(attempt + isinstance(disposition, RetryLater))
             self.wait(delivery, disposition.delay, partial(self._handle_alone, again))
             return
-        if isinstance(disposition, DeadLetter):
+        if isinstance(disposition, GiveUp):
             for consumer in received.consumers:
                 if consumer.on_dead_letter:
                     consumer.on_dead_letter(received.message.identified(), disposition.reason)

@@ -40,8 +40,8 @@ from django_outbox.consumers.headers import (
 )
 from django_outbox.consumers.policy import (
     Ack,
-    DeadLetter,
     Disposition,
+    GiveUp,
     Postpone,
     Processed,
 )
@@ -95,7 +95,7 @@ _NO_EVENT: Final = Message(id=UUID(int=0), topic="", body="null")
 
 
 @dataclass(eq=False, slots=True)
-class Partition:
+class AssignedPartition:
     """A partition while it is this process's to read."""
 
     topic: str
@@ -113,14 +113,14 @@ class Partition:
 class Delivery(NamedTuple):
     """One record of a partition."""
 
-    partition: Partition
+    partition: AssignedPartition
     offset: int
     record: KafkaRecord
     timestamp: int | None
     """Milliseconds since 1970."""
 
     @classmethod
-    def of(cls, partition: Partition, polled: Polled) -> Delivery:
+    def of(cls, partition: AssignedPartition, polled: Polled) -> Delivery:
         """The record, as the client hands it over."""
         headers: Any = polled.headers()
         record = KafkaRecord(polled.key(), polled.value(), tuple(headers or ()))
@@ -191,7 +191,7 @@ class GroupReceiver(Receiver[Delivery]):
         self._longest = {name: timedelta(seconds=delay) for delay, name in queue.wait_queues}
         self._client: KafkaClient
         self._producer: Client | None = None
-        self._partitions: dict[tuple[str, int], Partition] = {}
+        self._partitions: dict[tuple[str, int], AssignedPartition] = {}
         self._polled: deque[Delivery] = deque()
         """What came while it could not be handled."""
         self._polled_at = 0.0
@@ -271,7 +271,7 @@ class GroupReceiver(Receiver[Delivery]):
                 self._note_polled(self._client.consume(limit - 1, _LINGER))
         polled, self._polled = self._polled, deque()
         taken: list[Delivery] = []
-        number: Counter[Partition] = Counter()
+        number: Counter[AssignedPartition] = Counter()
         for each in polled:
             number[each.partition] += 1
             is_early = number[each.partition] > max(each.partition.proven, 1)
@@ -301,7 +301,7 @@ class GroupReceiver(Receiver[Delivery]):
 
     # What becomes of a delivery.
 
-    def lane_of(self, delivery: Delivery) -> Partition:
+    def lane_of(self, delivery: Delivery) -> AssignedPartition:
         """Its partition: the offset says that all before it is done."""
         return delivery.partition
 
@@ -368,7 +368,7 @@ class GroupReceiver(Receiver[Delivery]):
         """Store its offset, at once or when the brokers have a copy where it goes next."""
         if not isinstance(disposition, Ack):
             reason = ""
-            if isinstance(disposition, DeadLetter):
+            if isinstance(disposition, GiveUp):
                 reason = disposition.reason
                 sending = self._letter(delivery, reason)
             else:
@@ -463,7 +463,7 @@ class GroupReceiver(Receiver[Delivery]):
             self._client.resume(free)
         return self.stop.is_set
 
-    def _pause(self, partitions: Iterable[Partition]) -> None:
+    def _pause(self, partitions: Iterable[AssignedPartition]) -> None:
         with suppress(KafkaException):
             self._client.pause([each.at(0) for each in partitions])
 
@@ -476,7 +476,7 @@ class GroupReceiver(Receiver[Delivery]):
 
     def _on_assign(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
         for each in partitions:
-            found = Partition(each.topic, each.partition)
+            found = AssignedPartition(each.topic, each.partition)
             self._partitions[each.topic, each.partition] = found
         # The client keeps those paused that it had before and that were paused then.
         with suppress(KafkaException):
@@ -488,7 +488,7 @@ class GroupReceiver(Receiver[Delivery]):
         self._forget([self._partitions[key] for key in keys if key in self._partitions])
         self._tell_partitions()
 
-    def _forget(self, partitions: Iterable[Partition]) -> None:
+    def _forget(self, partitions: Iterable[AssignedPartition]) -> None:
         """What is not settled comes again, here or elsewhere."""
         for each in list(partitions):
             each.is_ours = False

@@ -21,7 +21,7 @@ from django_outbox.consumers.headers import ROUTING_KEY
 from django_outbox.consumers.queues import BrokerUnavailable
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.kafka.client import Client, Handshakes, Sending
-from django_outbox.kafka.consumer import LEFT_AT, Delivery, Partition, copy_of
+from django_outbox.kafka.consumer import LEFT_AT, AssignedPartition, Delivery, copy_of
 from django_outbox.kafka.options import KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, UNROUTABLE, in_words
 from django_outbox.kafka.queues import GroupQueue, queue_of
@@ -222,7 +222,7 @@ def _records(
     """
     unread = dict(ends)
     found_ends = {} if found_ends is None else found_ends
-    partitions = {number: Partition(queue, number) for number in ends}
+    partitions = {number: AssignedPartition(queue, number) for number in ends}
     client.assign([each.at(OFFSET_BEGINNING) for each in partitions.values()])
     while unread:
         polled = client.poll(timeout)

@@ -20,8 +20,8 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import failed_attempts, has_poison_mark, still_to_wait
 from django_outbox.consumers.policy import (
     Ack,
-    DeadLetter,
     Disposition,
+    GiveUp,
     Postpone,
     Prefetch,
     RetryLater,
@@ -323,7 +323,7 @@ class QueueConsumer(Receiver[Delivery]):
                 self._republisher.retry(delivery, delay, attempt, may_be_poison=may_be_poison)
             case Postpone(delay):
                 self._republisher.retry(delivery, delay, attempt - 1, may_be_poison=may_be_poison)
-            case DeadLetter(reason):
+            case GiveUp(reason):
                 self._republisher.dead_letter(delivery, reason)
             case _ as never:
                 assert_never(never)

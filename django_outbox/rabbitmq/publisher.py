@@ -97,7 +97,7 @@ class ConfirmingPublisher:
     def send(self, outgoing: Sequence[Outgoing]) -> list[Receipt]:
         """Publish what is encoded already, all of it to one exchange."""
         deadline = monotonic() + self._options.longest_publish - _GRACE
-        batch = Batch(outgoing, self._options.confirm_timeout)
+        batch = PendingConfirms(outgoing, self._options.confirm_timeout)
         self._send(batch, deadline)
         receipts, rejected = batch.result()
         if rejected:
@@ -109,7 +109,7 @@ class ConfirmingPublisher:
 
         A missing exchange is not the broker's fault: messages to it are rejected one by one.
         """
-        probe = Batch((), _PROBE_TIMEOUT)
+        probe = PendingConfirms((), _PROBE_TIMEOUT)
         self._send(probe, monotonic() + self._options.connection.connect_timeout + _PROBE_TIMEOUT)
         return probe.close_reason.text if probe.close_reason else ""
 
@@ -138,7 +138,7 @@ class ConfirmingPublisher:
                 refused.append(Receipt(message.id, Outcome.REJECTED, reason))
         return encoded, refused
 
-    def _send(self, batch: Batch, deadline: float) -> None:
+    def _send(self, batch: PendingConfirms, deadline: float) -> None:
         """Send over the connection that all threads share, and wait for the end."""
         try:
             with self._lock:
@@ -152,7 +152,9 @@ class ConfirmingPublisher:
         else:
             self._send_over(connection, batch, deadline)
 
-    def _send_over(self, connection: ConfirmingConnection, batch: Batch, deadline: float) -> None:
+    def _send_over(
+        self, connection: ConfirmingConnection, batch: PendingConfirms, deadline: float
+    ) -> None:
         connection.send(batch)
         if not batch.wait(deadline - monotonic() + _GRACE):
             batch.finish(CloseReason("the I/O thread did not answer in time"))
@@ -164,12 +166,12 @@ class ConfirmingPublisher:
     def _bisect(self, rejected: Sequence[Outgoing], deadline: float) -> list[Receipt]:
         connection: ConfirmingConnection | None = None
 
-        def attempt(part: Sequence[Outgoing]) -> Batch:
+        def attempt(part: Sequence[Outgoing]) -> PendingConfirms:
             nonlocal connection
             if connection is None or connection.is_closed:
                 connection = self._connect(f"{self._alias} (rejected)")
             left = max(deadline - monotonic(), 0.1)
-            batch = Batch(part, min(self._options.confirm_timeout, left))
+            batch = PendingConfirms(part, min(self._options.confirm_timeout, left))
             self._send_over(connection, batch, deadline)
             return batch
 
@@ -240,7 +242,7 @@ def encoded_event(message: Message, exchange: str, routing_key: str) -> Outgoing
     return Outgoing(message.id, exchange, routing_key, properties, utf8(message.body, "its body"))
 
 
-class Batch:
+class PendingConfirms:
     """The messages of one publish, filled in by the I/O thread while the caller waits. No socket, no clock.
 
     AMQP numbers the messages of a channel from 1 as they are published (delivery tags); RabbitMQ answers
@@ -372,7 +374,7 @@ class ConfirmingConnection(Connection):
 
     def __init__(self, options: ConnectionOptions, name: str, *, mandatory: bool) -> None:
         self._mandatory = mandatory
-        self._batches: dict[Batch, Any] = {}
+        self._batches: dict[PendingConfirms, Any] = {}
         """Unfinished batches, with their timers."""
         self._channel: Any = None
         self._is_ready = False
@@ -381,7 +383,7 @@ class ConfirmingConnection(Connection):
         self._is_write_ordered = False
         super().__init__(options, name)
 
-    def send(self, batch: Batch) -> None:
+    def send(self, batch: PendingConfirms) -> None:
         """Send the batch's messages; its end comes through the batch itself."""
         self.call(partial(self._begin, batch))
 
@@ -410,7 +412,7 @@ class ConfirmingConnection(Connection):
         self._last_tag, self._is_ready = 0, True
         self._write()
 
-    def _begin(self, batch: Batch) -> None:
+    def _begin(self, batch: PendingConfirms) -> None:
         reason = self.close_reason or self._blocked
         if reason:
             batch.finish(reason)
@@ -437,7 +439,7 @@ class ConfirmingConnection(Connection):
         self._is_write_ordered = False
         self._write()
 
-    def _write_slice(self, batch: Batch) -> None:
+    def _write_slice(self, batch: PendingConfirms) -> None:
         channel, frame_max, size = self._channel.channel_number, self.pika.params.frame_max, 0
         while size < _SLICE_BYTES and not batch.is_written:
             message = batch.messages[batch.written]
@@ -497,11 +499,11 @@ class ConfirmingConnection(Connection):
         self._blocked = None
         self._write()
 
-    def _end_if_settled(self, batch: Batch) -> None:
+    def _end_if_settled(self, batch: PendingConfirms) -> None:
         if batch.messages and not batch.waiting:
             self._end_batch(batch)
 
-    def _end_batch(self, batch: Batch, reason: CloseReason | None = None) -> None:
+    def _end_batch(self, batch: PendingConfirms, reason: CloseReason | None = None) -> None:
         timer = self._batches.pop(batch, None)
         if timer is not None:
             self.loop.remove_timeout(timer)
@@ -511,9 +513,9 @@ class ConfirmingConnection(Connection):
         for batch in list(self._batches):
             self._end_batch(batch, reason)
 
-    def _doubt(self, batch: Batch) -> None:
+    def _doubt(self, batch: PendingConfirms) -> None:
         """Probe the broker before the confirm timeout, to tell a broker outage from a failed message."""
-        probe = Batch((), 0)
+        probe = PendingConfirms((), 0)
         self._batches[probe] = None
         self._probe(probe)
         received, waiting = self.pika.bytes_received, batch.waiting
@@ -531,7 +533,7 @@ class ConfirmingConnection(Connection):
 
         self._batches[batch] = self.loop.call_later(batch.confirm_timeout * (1 - _DOUBT), time_out)
 
-    def _probe(self, probe: Batch) -> None:
+    def _probe(self, probe: PendingConfirms) -> None:
         """Publish to a queue that does not exist, then ask for an answer, on a channel of its own.
 
         Only a connection that publishes is told that the broker is short of memory or disk. Where it is, the
@@ -573,7 +575,7 @@ _BROKERS_FAULT: Final = frozenset({506, 541})
 
 def bisect_rejected(
     rejected: Sequence[Outgoing],
-    attempt: Callable[[Sequence[Outgoing]], Batch],
+    attempt: Callable[[Sequence[Outgoing]], PendingConfirms],
     has_time: Callable[[], bool],
 ) -> list[Receipt]:
     """Send the messages again by halves, until one is alone when the channel closes: only that one is charged.

@@ -10,7 +10,7 @@ from django.db import DatabaseError, IntegrityError, OperationalError, connectio
 from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.inbox import MAX_LOST_CONNECTIONS, database_answers, failure_of
-from django_outbox.consumers.policy import Ack, DeadLetter, Failure, Postpone, RetryLater
+from django_outbox.consumers.policy import Ack, Failure, GiveUp, Postpone, RetryLater
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
@@ -58,7 +58,7 @@ def test_what_raises_is_rolled_back_and_tried_again_up_to_the_limit(database):
     assert isinstance(first, RetryLater)
     assert first.reason == f"{Broken.__module__}.Broken"
     last = deliver(consumer, received(attempt=3))
-    assert isinstance(last, DeadLetter)
+    assert isinstance(last, GiveUp)
     assert last.reason.endswith("attempt 3 of 3")
     assert nothing_happened()
 
@@ -71,12 +71,12 @@ def test_the_limit_comes_from_the_settings_where_the_consumer_names_none(databas
 
     consumer = Consumer(name="ledger", handler=fail)
     assert isinstance(deliver(consumer, received(attempt=1)), RetryLater)
-    assert isinstance(deliver(consumer, received(attempt=2)), DeadLetter)
+    assert isinstance(deliver(consumer, received(attempt=2)), GiveUp)
 
 
 def test_a_handler_can_reject_a_message_at_once(database):
     disposition = deliver(raising(RejectMessage("no such account")), received())
-    assert disposition == DeadLetter("no such account")
+    assert disposition == GiveUp("no such account")
     assert nothing_happened()
 
 
@@ -108,7 +108,7 @@ def test_neither_log_nor_reason_holds_what_the_exception_says(database, caplog):
     consumer = Consumer(name="ledger", handler=duplicate, max_attempts=1)
     message = received(body=f'"{SECRET}"')
     disposition = deliver(consumer, message)
-    assert isinstance(disposition, DeadLetter)
+    assert isinstance(disposition, GiveUp)
     assert IntegrityError.__name__ in disposition.reason
     assert SECRET not in disposition.reason
     assert SECRET not in caplog.text
@@ -280,7 +280,7 @@ def test_a_message_that_loses_the_connection_each_time_comes_to_an_end(database)
         dispositions = deliver_batch(consumer, [fatal, harmless])
         assert [type(each) for each in dispositions] == [Postpone, Postpone]
     given_up, handled = deliver_batch(consumer, [fatal, harmless])
-    assert isinstance(given_up, DeadLetter)
+    assert isinstance(given_up, GiveUp)
     assert "loses the connection" in given_up.reason
     assert handled == Ack(Processed.HANDLED)
 
@@ -304,7 +304,7 @@ def test_a_loss_that_the_handler_hides_comes_to_an_end_too(database):
     consumer = Consumer(name="ledger", handler=handle)
     dispositions = [deliver(consumer, message) for _ in range(MAX_LOST_CONNECTIONS + 1)]
     assert {type(each) for each in dispositions[:-1]} == {Postpone}
-    assert isinstance(dispositions[-1], DeadLetter)
+    assert isinstance(dispositions[-1], GiveUp)
 
 
 def test_a_cursor_that_is_used_after_its_end_is_the_handlers_mistake(database):

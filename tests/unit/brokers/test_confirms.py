@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq.connection import CloseReason
 from django_outbox.rabbitmq.frames import Outgoing
-from django_outbox.rabbitmq.publisher import Batch
+from django_outbox.rabbitmq.publisher import PendingConfirms
 
 
 def outgoing(count):
@@ -19,7 +19,7 @@ def outgoing(count):
 
 def sent(count, first_tag=1, unsent=0):
     """A batch of which as many messages were sent."""
-    batch = Batch(outgoing(count + unsent), 1)
+    batch = PendingConfirms(outgoing(count + unsent), 1)
     for tag in range(first_tag, first_tag + count):
         batch.sent(tag)
     return batch, [each.message_id for each in batch.messages]
@@ -75,7 +75,7 @@ def test_a_message_that_comes_back_without_an_id_of_ours_is_never_taken_for_conf
 
 
 def test_a_message_that_cannot_be_encoded_takes_no_tag():
-    batch = Batch(outgoing(3), 1)
+    batch = PendingConfirms(outgoing(3), 1)
     batch.sent(5)
     batch.refused("too long")
     batch.sent(6)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq.connection import CloseReason
 from django_outbox.rabbitmq.frames import Outgoing
-from django_outbox.rabbitmq.publisher import Batch, bisect_rejected
+from django_outbox.rabbitmq.publisher import PendingConfirms, bisect_rejected
 
 CLOSED = CloseReason("406 PRECONDITION_FAILED", Outcome.REJECTED, 406)
 
@@ -27,7 +27,7 @@ class Channel:
 
     def __call__(self, part):
         self.attempts += 1
-        batch = Batch(part, 1)
+        batch = PendingConfirms(part, 1)
         for tag, message in enumerate(part, 1):
             batch.sent(tag)
             if message.message_id in self.bad:

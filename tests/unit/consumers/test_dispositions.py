@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from django_outbox.consumers.policy import (
     MAX_REASON,
     Ack,
-    DeadLetter,
     Failed,
     Failure,
+    GiveUp,
     Postpone,
     Processed,
     RetryLater,
@@ -32,7 +32,7 @@ def test_whatever_was_processed_is_acknowledged(processed):
 
 @pytest.mark.parametrize("failure", HOPELESS)
 def test_what_no_retry_helps_is_set_aside_at_the_first_attempt(failure):
-    assert disposition_of(Failed(failure, "why"), 1, POLICY) == DeadLetter("why")
+    assert disposition_of(Failed(failure, "why"), 1, POLICY) == GiveUp("why")
 
 
 @pytest.mark.parametrize(
@@ -41,12 +41,12 @@ def test_what_no_retry_helps_is_set_aside_at_the_first_attempt(failure):
 def test_what_may_succeed_later_or_in_the_next_version_is_tried_up_to_the_limit(failure):
     failed = Failed(failure, "ValueError")
     decided = [disposition_of(failed, attempt, POLICY) for attempt in (1, 2, 3)]
-    assert [type(each) for each in decided] == [RetryLater, RetryLater, DeadLetter]
-    assert decided[2] == DeadLetter("ValueError, attempt 3 of 3")
+    assert [type(each) for each in decided] == [RetryLater, RetryLater, GiveUp]
+    assert decided[2] == GiveUp("ValueError, attempt 3 of 3")
 
 
 def test_a_limit_that_was_lowered_below_the_attempt_still_ends():
-    assert isinstance(disposition_of(Failed(Failure.RAISED, "x"), 50, POLICY), DeadLetter)
+    assert isinstance(disposition_of(Failed(Failure.RAISED, "x"), 50, POLICY), GiveUp)
 
 
 def test_an_outage_is_never_charged_to_the_message():
@@ -69,7 +69,7 @@ def test_a_handler_that_postpones_gets_the_delay_it_asked_for():
 
 
 def test_what_several_consumers_took_comes_again_until_none_of_them_wants_it():
-    done, dead = Ack(Processed.HANDLED), DeadLetter("why")
+    done, dead = Ack(Processed.HANDLED), GiveUp("why")
     later, sooner = RetryLater(timedelta(minutes=1), "x"), RetryLater(timedelta(seconds=1), "x")
     postponed = Postpone(timedelta(hours=1), "x")
     assert combined([done, dead, sooner, later, postponed]) == later
