@@ -5,8 +5,6 @@ from __future__ import annotations
 import logging
 import sysconfig
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import PurePath
 from typing import Final
 
@@ -69,23 +67,3 @@ def forget_frames(error: BaseException | None) -> None:
     while error is not None:
         error.__traceback__ = None
         error = error.__cause__ or error.__context__
-
-
-@contextmanager
-def quiet_pika() -> Iterator[None]:
-    """Silence the logger of pika, unless the project has configured it.
-
-    pika reports each failed attempt to connect, and each connection that is closed here, in lines of ``ERROR``.
-    Who calls this says by itself what is wrong. Also a decorator.
-    """
-    logger = logging.getLogger("pika")
-    # pika has a NullHandler of its own.
-    handlers = [each for each in logger.handlers if not isinstance(each, logging.NullHandler)]
-    if logger.level != logging.NOTSET or handlers:
-        yield
-        return
-    logger.setLevel(logging.CRITICAL)
-    try:
-        yield
-    finally:
-        logger.setLevel(logging.NOTSET)

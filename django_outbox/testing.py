@@ -26,7 +26,8 @@ from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.crypto import WRAPPER, open_member
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.event_types.sealing import Mark, sealed_members
+from django_outbox.event_types.sealing import sealed_members
+from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.publishers import locmem

@@ -33,7 +33,7 @@ from django_outbox.operations.archive import configured_archive
 from django_outbox.policies import PublisherConfig
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import lease_problems, make_publisher, publisher_class
-from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind
+from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind
 
 # ``settings.OUTBOX``, its publishers, its routes and its archive.
 
@@ -316,7 +316,7 @@ def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
     """The app is installed and the keyrings are there, or ``enqueue`` would raise at the first event."""
     sealed = sorted({each.topic for each in all_event_types() if each.has_personal})
     if not settings_problems() and outbox_settings().celery.seal:
-        sealed.append("celery-task.#")
+        sealed.append(f"{CELERY_TASKS}.#")
     if any(task_options(alias, options)[0] for alias, options in task_backends().items()):
         sealed.append(f"{DJANGO_TASKS}.#")
     indexed = sorted({each.topic for each in all_event_types() if each.index_by})

@@ -44,8 +44,6 @@ from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.routing import DJANGO_TASKS
 
-__all__ = ["Mark"]
-
 _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 

@@ -35,7 +35,7 @@ def dead_letters() -> DeadLetterStore:
     """The dead-letter store of this service's brokers. Raises ``ImproperlyConfiguredOutbox``."""
     # Here, because web processes count letters only when somebody asks, and the brokers' clients are large.
     from django_outbox.rabbitmq.dead_letters import RabbitMQDeadLetters
-    from django_outbox.rabbitmq.topology import connection_settings
+    from django_outbox.rabbitmq.topology import is_rabbitmq_configured
 
     kafka = clusters()
     if not kafka:
@@ -43,7 +43,7 @@ def dead_letters() -> DeadLetterStore:
     from django_outbox.kafka.dead_letters import KafkaDeadLetters
 
     stores: list[DeadLetterStore] = [KafkaDeadLetters(*each) for each in kafka.items()]
-    if "URL" in connection_settings()[0]:
+    if is_rabbitmq_configured():
         stores.insert(0, RabbitMQDeadLetters())
     return SeveralStores(stores)
 

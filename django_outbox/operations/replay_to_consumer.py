@@ -32,7 +32,7 @@ from django_outbox.rabbitmq.publisher import QueuePublisher
 from django_outbox.rabbitmq.topology import (
     WorkQueue,
     configured_connection,
-    connection_settings,
+    is_rabbitmq_configured,
     topology,
 )
 from django_outbox.routing import EVENT_KINDS, matches
@@ -59,7 +59,7 @@ def destination_of(name: str, queue: str = "") -> Iterator[Destination]:
     if task is not None:
         yield task
         return
-    if clusters() and "URL" not in connection_settings()[0]:
+    if clusters() and not is_rabbitmq_configured():
         raise NoQueueOfConsumer(
             f"On Kafka give {name!r} a queue of its own: it begins with the oldest event that Kafka has."
         )

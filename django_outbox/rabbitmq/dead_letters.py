@@ -27,8 +27,8 @@ from django_outbox.consumers.dead_letters import (
 )
 from django_outbox.consumers.queues import BrokerUnavailable
 from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.logs import quiet_pika
 from django_outbox.publishers.base import Outcome, Receipt
+from django_outbox.rabbitmq import quiet_pika
 from django_outbox.rabbitmq.connection import CloseReason, why_lost
 from django_outbox.rabbitmq.frames import Outgoing
 from django_outbox.rabbitmq.management import read_delivery_limit

@@ -267,6 +267,11 @@ def topology(publisher: str = "") -> Topology:
     return read
 
 
+def is_rabbitmq_configured() -> bool:
+    """Whether the settings name a broker for ``OUTBOX["TOPOLOGY"]``."""
+    return "URL" in connection_settings()[0]
+
+
 def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
     """The options that say how to connect, and where in the settings they stand.
 

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from django_outbox.logs import quiet_pika
 from django_outbox.management.arguments import outbox_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
@@ -17,6 +16,7 @@ from django_outbox.management.process import (
     metrics_port,
 )
 from django_outbox.publishers.registry import receiver_for
+from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.process import stop_on_signals, stop_with_parent
 

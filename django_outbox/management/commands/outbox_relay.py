@@ -16,7 +16,6 @@ from django.db import connections
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs import quiet_pika
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
@@ -25,6 +24,7 @@ from django_outbox.management.process import (
     metrics_port,
 )
 from django_outbox.publishers.registry import close_publishers, publisher_for
+from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import LivenessFile, ReadinessFile, ServiceManager, Watcher
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals

@@ -14,7 +14,7 @@ from django_outbox.operations.changes import REPLAY, Changed, Progress
 from django_outbox.operations.replay_to_consumer import destination_of, replay_to_consumer
 from django_outbox.operations.search import Search
 from django_outbox.operations.selection import Selection
-from django_outbox.routing import EVENT_KINDS
+from django_outbox.routing import CELERY_TASKS, EVENT_KINDS
 
 
 class Command(ActionCommand):
@@ -48,7 +48,7 @@ class Command(ActionCommand):
         super().handle(*args, **options)
 
     def takes(self, selection: Selection) -> Q:
-        names_calls = any(pattern.startswith("celery-task.") for pattern in selection.topics)
+        names_calls = any(pattern.startswith(f"{CELERY_TASKS}.") for pattern in selection.topics)
         if names_calls or selection.message_ids or selection.correlation_id:
             return self.action.takes
         return self.action.takes & Q(kind__in=EVENT_KINDS)

@@ -20,8 +20,8 @@ from django_outbox.rabbitmq.topology import (
     Item,
     Topology,
     configured_connection,
-    connection_settings,
     declare,
+    is_rabbitmq_configured,
     topology,
 )
 
@@ -80,7 +80,7 @@ class Command(BaseCommand):
 
     def _declare_all(self, *, dry_run: bool) -> None:
         kafka = clusters()
-        if "URL" in connection_settings()[0] or not kafka:
+        if is_rabbitmq_configured() or not kafka:
             connection = configured_connection()
             findings = declare(topology(), connection, dry_run=dry_run)
             self._report(findings, " or ".join(map(str, connection.addresses)), _HOW_TO_CHANGE)
@@ -116,7 +116,7 @@ class Command(BaseCommand):
             self.stdout.write("Everything leads somewhere.")
         if not all_event_types():
             self.stdout.write(_NO_EVENT_TYPES)
-        if bindings is None and "URL" in connection_settings()[0]:
+        if bindings is None and is_rabbitmq_configured():
             self.stdout.write(_NOT_ASKED)
 
 
