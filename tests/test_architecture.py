@@ -158,7 +158,7 @@ def test_every_import_contract_holds() -> None:
 
 def test_no_import_goes_in_a_circle_not_even_from_inside_a_function() -> None:
     grimp = pytest.importorskip("grimp", reason="it comes with the dependency group 'lint'")
-    graph = grimp.build_graph("django_outbox", exclude_type_checking_imports=True, cache_dir=None)
+    graph = grimp.build_graph("django_outbox", cache_dir=None)
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     assert set(TopologicalSorter(imports).static_order()) == graph.modules  # or it names the circle
 

@@ -12,7 +12,6 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from django import forms
 from django.contrib import messages
@@ -25,6 +24,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from django_outbox.admin.audit import audit_rows, audit_selection
+from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import find, query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.exceptions import OutboxError
@@ -32,9 +32,6 @@ from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.changes import DISCARD, REPLAY, REQUEUE, Action, Changed, Messages
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import MessageState
-
-if TYPE_CHECKING:
-    from django_outbox.admin.messages import OutboxMessageAdmin
 
 #: Rows that can be chosen one by one.
 CHOSEN = 1_000
@@ -275,7 +272,7 @@ def _number(text: object) -> int:
     return number
 
 
-def action_page(admin: OutboxMessageAdmin, request: HttpRequest, name: str) -> HttpResponse:
+def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpResponse:
     """Show the confirmation page, or apply the action once it is confirmed with a reason. Only by POST."""
     if name not in ACTIONS:
         raise Http404
@@ -289,7 +286,7 @@ def action_page(admin: OutboxMessageAdmin, request: HttpRequest, name: str) -> H
 
 
 def confirmation_page(
-    admin: OutboxMessageAdmin,
+    admin: MessagesAdmin,
     request: HttpRequest,
     action: MessageAction,
     form: ReasonForm | None = None,
@@ -317,7 +314,7 @@ def confirmation_page(
 
 
 def _apply(
-    admin: OutboxMessageAdmin, request: HttpRequest, action: MessageAction, reason: str
+    admin: MessagesAdmin, request: HttpRequest, action: MessageAction, reason: str
 ) -> HttpResponse:
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
@@ -343,7 +340,7 @@ def _apply(
     return HttpResponseRedirect(back)
 
 
-def _chosen(admin: OutboxMessageAdmin, request: HttpRequest, action: MessageAction) -> Chosen:
+def _chosen(admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -> Chosen:
     if not admin.may(request, action.name):
         raise PermissionDenied
     if request.POST.get("select_across") == "1" and "filters" not in request.POST:
@@ -357,7 +354,7 @@ def _chosen(admin: OutboxMessageAdmin, request: HttpRequest, action: MessageActi
     return chosen
 
 
-def _back(admin: OutboxMessageAdmin, request: HttpRequest, chosen: Chosen) -> str:
+def _back(admin: MessagesAdmin, request: HttpRequest, chosen: Chosen) -> str:
     if request.POST.get("from_page") and len(chosen.ids) == 1:
         return admin.page_address(chosen.ids[0])
     selection = selection_in(_list_query(request, chosen))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from django.contrib import admin
 from django.contrib.admin.views.main import ORDER_VAR, ChangeList
@@ -18,7 +18,9 @@ from django.utils.cache import add_never_cache_headers
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_outbox.admin.lists import CappedPaginator
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
 Row = TypeVar("Row", bound=Model)
 
@@ -133,3 +135,12 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
 
     #: The query parameters of ``list_filter``.
     lookups: frozenset[str] = frozenset()
+
+
+class MessagesAdmin(ReadOnlyAdmin[OutboxMessage]):
+    """The part of the messages' admin that its further pages use: actions, dashboard, dead letters."""
+
+    def get_queryset(self, request: HttpRequest) -> OutboxMessageQuerySet:
+        """From the database that is written to, without payload and headers."""
+        found = cast("OutboxMessageQuerySet", super().get_queryset(request))
+        return found.using(outbox_alias()).defer("payload", "headers")

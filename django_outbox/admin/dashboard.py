@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlencode
 
 from django.http import HttpRequest, HttpResponse
@@ -20,6 +20,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import query_string
 from django_outbox.conf import outbox_settings
 from django_outbox.models import Status
@@ -35,9 +36,6 @@ from django_outbox.operations.stats import (
     published_by_minute,
 )
 from django_outbox.times import in_words, local, shown
-
-if TYPE_CHECKING:
-    from django_outbox.admin.messages import OutboxMessageAdmin
 
 # Charts as SVG, drawn here: no script, no style attribute; their colours are classes of admin.css.
 
@@ -260,19 +258,19 @@ SECONDS = 5
 _BRIEFLY = 5
 
 
-def page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
+def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     """The dashboard as a page of its own."""
     context = {"title": _("Outbox dashboard"), "panel_seconds": SECONDS}
     return _respond(admin, request, "dashboard.html", context)
 
 
-def panel(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
+def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     """The panel alone, for dashboard.js; shortened where it stands above the list."""
     return _respond(admin, request, "panel.html", {"is_brief": "brief" in request.GET})
 
 
 def _respond(
-    admin: OutboxMessageAdmin, request: HttpRequest, template: str, context: dict[str, Any]
+    admin: MessagesAdmin, request: HttpRequest, template: str, context: dict[str, Any]
 ) -> HttpResponse:
     """At most ten statements: those of the stats, one for the chart, and up to three of the advice."""
     stats = collect_stats().with_dead_letters()

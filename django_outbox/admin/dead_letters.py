@@ -6,7 +6,7 @@ Only the queues that ``OUTBOX["TOPOLOGY"]`` has or names: a virtual host may hav
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django import forms
@@ -20,6 +20,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_outbox.admin.actions import ReasonForm
 from django_outbox.admin.audit import audit_selection
+from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
 from django_outbox.consumers.dead_letters import DeadLetterStore, Decision
@@ -34,9 +35,6 @@ from django_outbox.operations.dead_letters import (
     shortfall,
 )
 from django_outbox.operations.selection import Selection
-
-if TYPE_CHECKING:
-    from django_outbox.admin.messages import OutboxMessageAdmin
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +73,7 @@ class LetterForm(FilterForm):
 _REVEAL = "reveal"
 
 
-def page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
+def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     """The first letters of one queue, or one of them; by POST, what is to become of them."""
     form = LetterForm(request.GET)
     selection = form.selection()
@@ -129,7 +127,7 @@ def _revealed(message: Message) -> str:
 
 
 def _audit_reveal(
-    admin: OutboxMessageAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
+    admin: MessagesAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
 ) -> None:
     """Check the permission to reveal a letter's personal members, and write the audit log."""
     if not admin.may(request, _REVEAL):
@@ -140,7 +138,7 @@ def _audit_reveal(
 
 
 def _apply(
-    admin: OutboxMessageAdmin, request: HttpRequest, store: DeadLetterStore, queue: str
+    admin: MessagesAdmin, request: HttpRequest, store: DeadLetterStore, queue: str
 ) -> HttpResponse:
     """Write the audit log, then requeue or discard the chosen letters."""
     name = request.POST.get("action", "")

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.apps import apps
@@ -28,7 +28,7 @@ from django.views.decorators.debug import sensitive_variables
 from django_outbox.admin import actions, dashboard, dead_letters
 from django_outbox.admin.actions import ACTIONS, MessageAction
 from django_outbox.admin.audit import audit_rows, entries_of
-from django_outbox.admin.base import ReadOnlyAdmin
+from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import SECONDS, MessageList, query_string, split_aggregate
 from django_outbox.admin.payload import (
     has_personal,
@@ -36,7 +36,6 @@ from django_outbox.admin.payload import (
     pretty,
     revealed_html,
 )
-from django_outbox.databases import outbox_alias
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.registry import all_event_types
@@ -328,7 +327,7 @@ def _aggregate_query(message: OutboxMessage) -> str:
 _ERROR_SHOWN = 80
 
 
-class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
+class OutboxMessageAdmin(MessagesAdmin):
     """Permissions: ``view_outboxmessage`` to see, ``requeue_``, ``discard_`` and
     ``replay_outboxmessage`` to act, ``reveal_outboxmessage`` to read personal data."""
 
@@ -343,11 +342,6 @@ class OutboxMessageAdmin(ReadOnlyAdmin[OutboxMessage]):
         js = ["django_outbox/dashboard.js"]
 
     # What is shown ----------------------------------------------------------------------------------
-
-    def get_queryset(self, request: HttpRequest) -> OutboxMessageQuerySet:
-        """From the database that is written to, without payload and headers."""
-        found = cast("OutboxMessageQuerySet", super().get_queryset(request))
-        return found.using(outbox_alias()).defer("payload", "headers")
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         """The change list whose queries are capped."""
