@@ -25,7 +25,7 @@ PUBLICATION: Final = "django_outbox"
 
 
 @dataclass(frozen=True, slots=True)
-class LogProblem:
+class Requirement:
     """One thing that Debezium needs, as it is."""
 
     text: str
@@ -69,7 +69,7 @@ class Log(ABC):
         }
 
     @abstractmethod
-    def findings(self) -> Iterator[LogProblem]:
+    def findings(self) -> Iterator[Requirement]:
         """Ask the server for all that Debezium needs."""
 
     def _setting(self, name: str) -> str:
@@ -131,11 +131,11 @@ class WriteAheadLog(Log):
             **tls,
         }
 
-    def findings(self) -> Iterator[LogProblem]:
+    def findings(self) -> Iterator[Requirement]:
         """The log's level, the publication, the user's right to read, and how far the slot is."""
         [(level,)] = self._ask("SHOW wal_level")
         restart = "ALTER SYSTEM SET wal_level = 'logical', and restart the server."
-        yield LogProblem(f"wal_level is {level}.", "" if level == "logical" else restart)
+        yield Requirement(f"wal_level is {level}.", "" if level == "logical" else restart)
         yield self._publication()
         yield self._right()
         yield self._slot()
@@ -148,7 +148,7 @@ class WriteAheadLog(Log):
         ) or [("public",)]
         return str(schema)
 
-    def _publication(self) -> LogProblem:
+    def _publication(self) -> Requirement:
         rows = " WHERE (kind = 'debezium')" if self.is_filtered else ""
         create = (
             f"CREATE PUBLICATION {PUBLICATION} FOR TABLE {self._schema}.{self.table}{rows}"
@@ -156,52 +156,52 @@ class WriteAheadLog(Log):
         )
         found = self._ask(_PUBLICATION, PUBLICATION)
         if not found:
-            return LogProblem(f"There is no publication {PUBLICATION}.", create)
+            return Requirement(f"There is no publication {PUBLICATION}.", create)
         if found == [(True, self.table, self.is_filtered)]:
-            return LogProblem(f"The publication {PUBLICATION} shows what is for Debezium alone.")
-        return LogProblem(
+            return Requirement(f"The publication {PUBLICATION} shows what is for Debezium alone.")
+        return Requirement(
             f"The publication {PUBLICATION} shows more than the new messages for Debezium, or other ones:"
             " everything that it shows is sent.",
             f"DROP PUBLICATION {PUBLICATION}; {create}",
         )
 
-    def _right(self) -> LogProblem:
+    def _right(self) -> Requirement:
         found = self._ask(_MAY_READ, self.user)
         if found == [(True,)]:
-            return LogProblem(f"The user {self.user} may read the log.")
+            return Requirement(f"The user {self.user} may read the log.")
         if found:
-            return LogProblem(
+            return Requirement(
                 f"The user {self.user} may not read the log.",
                 f"ALTER ROLE {self.user} REPLICATION;",
             )
-        return LogProblem(
+        return Requirement(
             f"There is no user {self.user}.",
             f"CREATE ROLE {self.user} LOGIN REPLICATION PASSWORD '…';",
         )
 
-    def _slot(self) -> LogProblem:
+    def _slot(self) -> Requirement:
         found = self._ask(_SLOT, self.name)
         create = f"SELECT pg_create_logical_replication_slot('{self.name}', 'pgoutput');"
         if not found:
-            return LogProblem(
+            return Requirement(
                 f"There is no slot {self.name}: the server keeps nothing for a connector.", create
             )
         [(is_active, status, read, written, behind)] = found
         if status == "lost":
-            return LogProblem(
+            return Requirement(
                 f"The slot {self.name} is lost: the server has removed what was not yet read.",
                 f"SELECT pg_drop_replication_slot('{self.name}'); {create} Start the connector without its"
                 f" old offsets, {_REPLAY}.",
             )
         text = f"The slot {self.name} is read up to {read}; the log ends at {written}, {behind} further."
         if not is_active:
-            return LogProblem(f"{text} No connector reads it.", "Start the connector.")
+            return Requirement(f"{text} No connector reads it.", "Start the connector.")
         if status != "reserved":
-            return LogProblem(
+            return Requirement(
                 f"{text} The server keeps more than max_wal_size for it.",
                 "See in the connector's log why it does not keep up, before the disk is full or the slot lost.",
             )
-        return LogProblem(text)
+        return Requirement(text)
 
 
 _VARIABLES = {"log_bin": "ON", "binlog_format": "ROW", "binlog_row_image": "FULL"}
@@ -235,7 +235,7 @@ class BinaryLog(Log):
             settings["connector.class"] = "io.debezium.connector.mariadb.MariaDbConnector"
         return settings
 
-    def findings(self) -> Iterator[LogProblem]:
+    def findings(self) -> Iterator[Requirement]:
         """The log's format, and the user's right to read."""
         places = ", ".join(["%s"] * len(_VARIABLES))
         found = dict(
@@ -244,9 +244,9 @@ class BinaryLog(Log):
         for name, needed in _VARIABLES.items():
             value = found.get(name, "not there")
             remedy = f"Set {name} = {needed} in the server's configuration, and restart it."
-            yield LogProblem(f"{name} is {value}.", "" if value == needed else remedy)
+            yield Requirement(f"{name} is {value}.", "" if value == needed else remedy)
         [(rights,)] = self._ask(_RIGHTS, f"'{self.user}'@%")
-        yield LogProblem(
+        yield Requirement(
             f"The user {self.user} may {'' if rights == 2 else 'not '}read the log, as far as can be seen.",
             ""
             if rights == 2
