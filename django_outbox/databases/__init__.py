@@ -1,4 +1,4 @@
-"""The only place that knows a database vendor."""
+"""The statements of outbox and inbox, for each database vendor."""
 
 from __future__ import annotations
 

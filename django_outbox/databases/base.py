@@ -1,4 +1,4 @@
-"""What the outbox asks of a database. One subclass a vendor; nothing else knows a vendor."""
+"""What the outbox asks of a database. One subclass a vendor."""
 
 from __future__ import annotations
 
