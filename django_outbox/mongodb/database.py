@@ -578,7 +578,7 @@ _EXPIRED = [
 
 
 def _failed(message: FailedRow) -> list[dict[str, Any]]:
-    """As ``FAILED`` in databases/base.py."""
+    """As ``FAILED`` in databases/claims.py."""
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
     if message.delay is None:
         changes["status"] = "dead"

@@ -135,7 +135,7 @@ def test_a_table_beyond_the_cap_is_counted_up_to_it(browse, monkeypatch):
 
 
 @everywhere
-def test_a_filter_looks_through_every_message_window_by_window(browse, monkeypatch):
+def test_a_filter_looks_through_every_message_range_by_range(browse, monkeypatch):
     monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
     monkeypatch.setattr("django_outbox.operations.search.AT_ONCE", 2)
     old = timezone.now() - hours(48)

@@ -76,7 +76,7 @@ def test_ids_of_a_time_are_found_whatever_use_tz_says(database, settings, monkey
 
 
 @everywhere
-def test_messages_are_changed_window_by_window_and_none_that_came_since(database, monkeypatch):
+def test_messages_are_changed_range_by_range_and_none_that_came_since(database, monkeypatch):
     """Ten million of them fit into no memory, and a replay that takes minutes catches up with no relay."""
     monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
     ids = [stored(Status.PUBLISHED).pk for _ in range(5)]
