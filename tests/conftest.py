@@ -69,7 +69,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         folder = item.path.relative_to(Path(__file__).parent).parts[0]
         alias = getattr(item, "callspec", None) and item.callspec.params.get("database")
         is_elsewhere = alias not in {None, settings.TEST_DEFAULT_DATABASE} and folder != "contract"
-        if folder in _THOROUGH or is_elsewhere:
+        starts_a_broker = "rabbitmq_node" in getattr(item, "fixturenames", ())
+        if folder in _THOROUGH or is_elsewhere or starts_a_broker:
             item.add_marker("thorough")
         if folder == "debezium":  # .ci/run has a step for it, which installs Debezium
             item.add_marker("deep")

@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -61,6 +62,7 @@ def modules() -> dict[str, Path]:
     }
 
 
+@cache
 def imported_by(path: Path) -> set[str]:
     """The top-level packages that a module imports anywhere in it."""
     names: set[str] = set()

@@ -122,6 +122,7 @@ def test_one_that_is_refused_after_others_were_written_refuses_all(database, ret
     assert Invoice.objects.count() == 1
 
 
+@pytest.mark.thorough
 def test_the_events_of_a_generator_are_not_all_in_memory_at_once(database):
     """Beyond what is returned. 100,000 events once took 323 MB."""
 
@@ -140,6 +141,7 @@ def test_the_events_of_a_generator_are_not_all_in_memory_at_once(database):
         assert beyond_the_result(20_000) < 1.5 * beyond_the_result(5_000)
 
 
+@pytest.mark.thorough
 def test_memory_does_not_grow_with_events_that_are_only_counted(database):
     def peak(count):
         events = (Event("a.b", {"n": n, "text": f"{n:0100}"}) for n in range(count))
