@@ -106,9 +106,10 @@ def test_a_second_signal_ends_the_relay_at_once(database, rabbitmq, workers):
                 SHUTDOWN_TIMEOUT=300,
                 LEASE=600,
                 stack_timeout=120,
+                backend="tests.support.relay_children.AnnouncingPublisher",
             )
         )
-        wait_until(lambda: in_flight() and proxy.accepted, "it waits for the broker")
+        relay.wait_for_line("A publish has begun")
         relay.signal(signal.SIGTERM)
         relay.wait_for_line("Stopping: SIGTERM")
         relay.signal(signal.SIGINT)

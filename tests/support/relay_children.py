@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import Any
 
 from django.conf import settings
 from django.core.management import call_command
 
+from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 from tests.support.children import Child, Say
+
+
+class AnnouncingPublisher(RabbitMQPublisher):
+    """Says when a publish has begun. Until then a stop releases the batch without waiting."""
+
+    def publish(self, messages):
+        sys.stderr.write("A publish has begun.\n")
+        return super().publish(messages)
 
 
 def relay_process(outbox: dict[str, Any], *arguments: str) -> Child:
