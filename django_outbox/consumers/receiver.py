@@ -184,6 +184,9 @@ class Receiver(ABC, Generic[D]):
     def resume(self, delivery: D) -> None:
         """Its lane waits no longer: more of it may be delivered."""
 
+    def flush(self) -> None:
+        """Tell the broker now of all that is settled: the next attempt may end the process."""
+
     def goes_on(self) -> bool:
         """Whether to begin with another delivery. Those that are not settled come again, here or elsewhere."""
         return not self.stop.is_set
@@ -288,6 +291,8 @@ class Receiver(ABC, Generic[D]):
                 combined([dispose(each, received.message, result) for each in received.consumers]),
             )
             return
+        if record:
+            self.flush()
         with record.recorded(received.message.attempt) if record else nullcontext():
             dispositions = self._judge([received])
         for disposition in dispositions:

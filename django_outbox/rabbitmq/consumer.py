@@ -264,6 +264,10 @@ class QueueConsumer(Receiver[Delivery]):
             self._is_prefetch_wrong = True
         return not (self.stop.is_set or subscription.is_closed or self._is_prefetch_wrong)
 
+    def flush(self) -> None:
+        """Send the gathered acks. If that of a retried delivery were lost, it would come back beside its copy."""
+        self._subscription.flush()
+
     def measured(self, seconds: float, messages: int) -> None:
         """It decides about the prefetch."""
         self._prefetch.measured(seconds, messages)

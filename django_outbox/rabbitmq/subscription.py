@@ -26,6 +26,8 @@ from django_outbox.rabbitmq.options import ConnectionOptions
 _NAME: Final = "django_outbox consumer"
 #: Seconds for which acks are gathered, unless half of the prefetch waits for them.
 _GATHER: Final = 0.05
+#: Seconds that ``flush`` waits for the broker.
+_FLUSH_TIMEOUT: Final = 2.0
 #: RabbitMQ 4 tells whether something exists only to users who have a right on it; 4.2.6 and 4.3.0 want the
 #: right to configure it.
 ACCESS_REFUSED: Final = 403
@@ -182,6 +184,12 @@ class Subscription(Connection):
         elif not is_ordered:
             self.call(self._flush_soon)
 
+    def flush(self) -> None:
+        """Send the gathered acks now, and wait briefly until the broker has read them."""
+        is_read = threading.Event()
+        self.call(partial(self._flush_and_ask, is_read))
+        is_read.wait(0 if self.is_closed else _FLUSH_TIMEOUT)
+
     def reject(self, tag: int) -> None:
         """Reject a delivery without requeueing it."""
         self.call(partial(self._reject, tag))
@@ -286,6 +294,12 @@ class Subscription(Connection):
         with suppress(exceptions.AMQPError):
             for tag, multiple in acks:
                 self._channel.basic_ack(tag, multiple)
+
+    def _flush_and_ask(self, is_read: threading.Event) -> None:
+        self._flush()
+        # An ack has no answer. This changes nothing, and is answered after what came before it on the channel.
+        with suppress(exceptions.AMQPError):
+            self._channel.basic_qos(prefetch_count=self._prefetch, callback=lambda _: is_read.set())
 
     def _reject(self, tag: int) -> None:
         with self._acks:

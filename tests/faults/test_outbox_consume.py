@@ -13,8 +13,10 @@ import pytest
 from django.db import connection
 
 from django_outbox.amqp import to_amqp
+from django_outbox.consumers.headers import POISON
 from django_outbox.consumers.registry import Consumer
 from django_outbox.models import OutboxMessage, ProcessedMessage
+from django_outbox.rabbitmq.connection import Connection
 from django_outbox.rabbitmq.consumer import ConsumerOptions, QueueConsumer
 from django_outbox.rabbitmq.subscription import Subscription
 from django_outbox.relay.process import Stop
@@ -301,6 +303,28 @@ def test_what_kills_its_consumer_is_set_aside_and_its_neighbours_are_not(databas
     assert reason_of(properties) == "its worker's process ended, attempt 3 of 3"
     assert LedgerEntry.objects.count() == len(neighbours)
     assert ProcessedMessage.objects.count() == len(neighbours)
+
+
+def test_a_poison_message_takes_no_earlier_acks_with_it(database, plant, monkeypatch):
+    """Among them is that of the delivery whose copy it is: it would come back twice, and end as two letters."""
+    monkeypatch.setattr("django_outbox.rabbitmq.subscription._GATHER", 3600)
+    monkeypatch.setattr("django_outbox.rabbitmq.subscription._FLUSH_TIMEOUT", PATIENCE)
+    done, poison = order(), order()
+
+    def die(message: Any) -> None:
+        if message.id == poison.id:
+            Connection.close(subscription)  # without the acks that are still gathered
+
+    consumers = (Consumer(name="mortal", patterns=("#",), handler=die),)
+    consumer = QueueConsumer(
+        ConsumerOptions((plant.queue,), consumers, plant.topology, plant.connection)
+    )
+    plant.publish(done)
+    plant.publish(poison, headers={**to_amqp(poison).headers, POISON: 1})
+    with closing(Stop()) as consumer.stop, closing(consumer.subscribe()) as subscription:
+        consumer.handle(subscription.take(2, PATIENCE, linger=PATIENCE))
+    wait_until(lambda: plant.broker.count(plant.queue), "the poison is back")
+    assert plant.broker.ids(plant.queue) == [poison.id]
 
 
 def test_a_graceful_stop_finishes_the_message_at_work(database, plant, workers, tmp_path):
