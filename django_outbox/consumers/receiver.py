@@ -172,6 +172,10 @@ class Receiver(ABC, Generic[D]):
     ) -> None:
         """Carry out the disposition. A copy is confirmed before the original delivery is acknowledged."""
 
+    @abstractmethod
+    def flush(self) -> None:
+        """Tell the broker now of all that is settled: the next attempt may end the process."""
+
     def lane_of(self, delivery: D) -> Hashable | None:
         """The delivery's lane: deliveries of one lane are settled in order. None: it is unordered."""
         return None
@@ -183,9 +187,6 @@ class Receiver(ABC, Generic[D]):
 
     def resume(self, delivery: D) -> None:
         """Its lane waits no longer: more of it may be delivered."""
-
-    def flush(self) -> None:
-        """Tell the broker now of all that is settled: the next attempt may end the process."""
 
     def goes_on(self) -> bool:
         """Whether to begin with another delivery. Those that are not settled come again, here or elsewhere."""

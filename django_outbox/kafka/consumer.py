@@ -393,6 +393,13 @@ class GroupReceiver(Receiver[Delivery]):
         with suppress(KafkaException):  # the partition was taken away in between
             self._client.store_offsets(offsets=[delivery.partition.at(delivery.offset + 1)])
 
+    def flush(self) -> None:
+        """Commit the stored offsets. If that of a retried record were lost, it would come back beside its copy."""
+        with suppress(
+            KafkaException
+        ):  # none is stored, or the group has gone on without this process
+            self._client.commit(asynchronous=False)
+
     def _letter(self, delivery: Delivery, reason: str, *, with_value: bool = True) -> Sending:
         now = datetime.now(UTC).isoformat(timespec="seconds")
         headers = {REASON: reason, QUEUE: self._queue.name, DEAD_AT: now}
