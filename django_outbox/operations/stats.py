@@ -18,7 +18,7 @@ from django.db.models.functions import Left, TruncMinute
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import Question, estimated_rows
-from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, as_utc
 from django_outbox.logs import messages_in_words
 from django_outbox.models import (
     IsBlocked,
@@ -239,7 +239,8 @@ def _per_minute(
     if number < SAMPLE:
         return number
     # The last minute has more than the sample.
-    recent = latest_first.filter(published_at__gt=DatabaseNow() - _MINUTE)[:MOST_PUBLISHED]
+    since = as_parameter(now - _MINUTE, connections[latest_first.db])
+    recent = latest_first.filter(published_at__gt=since)[:MOST_PUBLISHED]
     found = recent.aggregate(number=CountOf("*"), since=Min("published_at"))
     number = found["number"]
     if number < MOST_PUBLISHED:
@@ -271,13 +272,13 @@ def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple
     """
     present = now.replace(second=0, microsecond=0)
     first = present - timedelta(minutes=MINUTES - 1)
+    connection = connections[messages.db]
     rows = (
         messages.published()
-        .filter(published_at__gte=DatabaseNow() - timedelta(minutes=MINUTES))
+        .filter(published_at__gte=as_parameter(first, connection))
         .order_by("-published_at")
         .annotate(minute=TruncMinute("published_at", tzinfo=UTC))
     )
-    connection = connections[messages.db]
     groups = database_for(messages.db).grouped(
         rows.values("minute")[:MOST_PUBLISHED], by=("minute",), oldest="minute", most=MINUTES + 1
     )

@@ -35,8 +35,11 @@ def published(now, *minutes_ago: int) -> list[int]:
 
 
 @everywhere
-def test_each_minute_has_its_number_and_what_is_older_is_left_out(database: Database):
-    numbers = published(read_clock("default"), 0, 3, 3, 29, 31)
+@pytest.mark.parametrize("since_the_clock_was_read", [timedelta(0), timedelta(minutes=2)], ids=str)
+def test_each_minute_has_its_number_and_what_is_older_is_left_out(
+    database: Database, since_the_clock_was_read: timedelta
+):
+    numbers = published(read_clock("default") - since_the_clock_was_read, 0, 3, 3, 29, 30, 31)
     assert len(numbers) == MINUTES
     assert {ago: n for ago, n in enumerate(reversed(numbers)) if n} == {0: 1, 3: 2, 29: 1}
 
@@ -52,3 +55,13 @@ def test_a_minute_that_was_not_counted_to_its_end_is_left_out(
 @everywhere
 def test_without_published_messages_every_minute_is_empty(database: Database):
     assert published(read_clock("default")) == [0] * MINUTES
+
+
+@everywhere
+def test_the_rate_is_that_of_the_minute_before_the_statistics_were_taken(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(stats, "SAMPLE", 2)
+    taken_at = read_clock("default") - timedelta(minutes=2)
+    published(taken_at, 0, 0, 0, 2)
+    assert stats.throughput(OutboxMessage.objects.all(), taken_at)[0] == 3
