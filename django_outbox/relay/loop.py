@@ -20,7 +20,7 @@ from time import monotonic, sleep
 
 from django.db import Error as DatabaseError
 
-from django_outbox.batches import Batch, Limits, Published, Retry
+from django_outbox.batches import Batch, Limits
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import read_clock
@@ -36,14 +36,8 @@ from django_outbox.relay.health import Condition, Heartbeat, Watcher
 from django_outbox.relay.policy import BatchSize, ClaimCursor, settlements
 from django_outbox.relay.process import Stop, Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
-from django_outbox.relay.settle import (
-    PATIENCE,
-    Totals,
-    is_any_unroutable,
-    keep,
-    make_due,
-    settle,
-)
+from django_outbox.relay.settle import PATIENCE, Totals, keep, settle
+from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
 
 logger = logging.getLogger(__name__)
@@ -52,10 +46,6 @@ logger = logging.getLogger(__name__)
 _RECEIPTS_WAIT = 0.2
 #: While ordering blocks everything that is left, only every 16th chance to claim is taken.
 BLOCKED_CLAIM_INTERVAL = 16
-#: Seconds between two searches for messages that were unroutable like one that has got through.
-_MAKE_DUE_INTERVAL = 5.0
-#: Seconds between two searches for unroutable messages that other relays have tried.
-_UNROUTABLE_INTERVAL = 10.0
 #: Seconds between two progress lines, which come only where something happened.
 _PROGRESS_INTERVAL = 30.0
 
@@ -112,15 +102,10 @@ class Relay:
         """Number of batches in flight at which ordering blocked everything that was left."""
         self._blocked_claims = 0
         """Chances to claim since then."""
-        self._unroutable = UnroutablePolicy(
+        self._unroutable_policy = UnroutablePolicy(
             self.settings.unroutable_timeout, self.settings.breaker_cap
         )
-        self._unroutable_until = 0.0
-        """Monotonic time until which claims expect unroutable rows (``Limits.unroutable_apart``)."""
-        self._find_unroutable_at = 0.0
-        self._routable_again: set[str] = set()
-        """Topics of which a message got through that was unroutable before."""
-        self._make_due_at = 0.0
+        self._unroutable = UnroutableMessages(self.database, self.settings.retry.cap)
         self._database_failures = 0
         self._logged = Totals()
         self._progress_at = monotonic() + _PROGRESS_INTERVAL
@@ -192,8 +177,7 @@ class Relay:
 
     def _turn(self) -> bool:
         """Claim a batch and settle one. False: nothing is due, and nothing in flight."""
-        if self._routable_again and monotonic() >= self._make_due_at:
-            self._make_unroutable_due()
+        self._may_find_more |= self._unroutable.make_due()
         # One settle between two claims: receipts of several batches come back at once, and meanwhile the
         # broker may have nothing to do.
         has_claimed = self._is_claim_worthwhile() and self._claim()
@@ -253,7 +237,7 @@ class Relay:
             return False
         in_flight = len(self._in_flight)
         batch = self.database.claim(limits, self._name)
-        if batch is None and not limits.unroutable_apart and self._finds_unroutable():
+        if batch is None and not limits.unroutable_apart and self._unroutable.search():
             self._cursor = ClaimCursor()
             return self._claim()
         self._move_cursor(batch, began)
@@ -288,30 +272,13 @@ class Relay:
             self._cursor.record_round_trip(monotonic() - now)
         self._cursor.advance(reached, began, now)
 
-    def _finds_unroutable(self) -> bool:
-        """Whether there are unroutable messages that may have held others back.
-
-        A relay learns of most when it tries them. Those of other relays' topics it never tries.
-        """
-        if monotonic() < self._find_unroutable_at:
-            return False
-        self._find_unroutable_at = monotonic() + _UNROUTABLE_INTERVAL
-        if not is_any_unroutable(self.database):
-            return False
-        self._expect_unroutable()
-        return True
-
-    def _expect_unroutable(self) -> None:
-        self._unroutable_until = monotonic() + self.settings.retry.cap.total_seconds()
-
     def _limits_now(self, full_publishers: Collection[str] = ()) -> Limits:
-        now = monotonic()
         return replace(
             self._limits,
             rows=self._batch_size.rows(full_publishers),
-            due_since=self._cursor.due_since(now),
+            due_since=self._cursor.due_since(monotonic()),
             reachable=self._breakers.reachable(full_publishers),
-            unroutable_apart=now < self._unroutable_until,
+            unroutable_apart=self._unroutable.are_expected,
         )
 
     @contextmanager
@@ -347,7 +314,7 @@ class Relay:
             self._breakers.record(part.publisher, receipts, began)
             self._batch_size.record(part.publisher, receipts, began, monotonic())
         claimed = part.batch.claimed
-        decided = settlements(claimed, part.receipts, self.settings.retry, self._unroutable)
+        decided = settlements(claimed, part.receipts, self.settings.retry, self._unroutable_policy)
         settled = settle(
             self.database,
             part.batch,
@@ -358,22 +325,7 @@ class Relay:
         self._cursor.rewind(claimed, decided, monotonic())
         self.totals.add(settled)
         self.totals.add(Totals(claimed=part.released, released=part.released))
-        if any(isinstance(each, Retry) and not each.is_charged for each in decided.values()):
-            # Whoever tries it next, a backoff from now at the latest, will know of it in turn.
-            self._expect_unroutable()
-        self._routable_again.update(
-            each.message.topic
-            for each in claimed
-            if each.unroutable_for is not None and isinstance(decided[each.row_id], Published)
-        )
-
-    def _make_unroutable_due(self) -> None:
-        """A message was published that had been unroutable: make the others of its topic due, too."""
-        for topic in sorted(self._routable_again):
-            make_due(self.database, topic)
-        self._routable_again.clear()
-        self._make_due_at = monotonic() + _MAKE_DUE_INTERVAL
-        self._may_find_more = True
+        self._unroutable.record(claimed, decided)
 
     def _sleep(self, stop: Stop, wakeup: Wakeup) -> None:
         """Sleep until a message may be due, a broker is to be probed, or a heartbeat is."""

@@ -31,16 +31,11 @@ from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import may_pass
-from django_outbox.logs import messages_in_words
-from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
+from django_outbox.models import OutboxMessage
 from django_outbox.policies import RetryPolicy, retry_delay
 
 logger = logging.getLogger(__name__)
 
-#: Rows in one transaction of ``make_due``.
-_MADE_DUE_AT_ONCE = 2000
-#: How long ``make_due`` may keep the relay from its other work.
-_MAKE_DUE_SECONDS = 1.0
 #: Between two tries at a database that is away.
 PATIENCE = RetryPolicy(base=timedelta(seconds=0.2), cap=timedelta(seconds=5))
 
@@ -163,9 +158,6 @@ def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> N
         signals.tell_lease_lost([each.message for each in lost])
 
 
-# What a relay writes between settles: longer leases, and earlier due times for what can be routed again.
-
-
 def keep(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
     """Have the lease end a whole lease from now, and release the rows that wait. For a thread of its own.
 
@@ -185,47 +177,3 @@ def keep(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
         database.settle(batch.token, released)
         return replace(batch, claimed=kept, prolonged=now)
     return batch
-
-
-def is_any_unroutable(database: Database) -> bool:
-    """Whether messages wait because they are unroutable, whoever has tried them."""
-    waiting = OutboxMessage.objects.using(database.alias).pending().filter(attempts__gt=0)
-    found = waiting.filter(unroutable_since__isnull=False).values_list("id", flat=True)
-    # As the index of tried messages has them: there may be few among many others.
-    return found.order_by("aggregate_type", "aggregate_id", "id").first() is not None
-
-
-def make_due(database: Database, topic: str) -> int:
-    """Make the topic's messages due that wait because they were unroutable; returns their number.
-
-    They keep their turn within their aggregates: their attempts hold it. What is left after a second follows
-    when one of these got through: the relay has batches to settle.
-    """
-    waiting = (
-        OutboxMessage.objects.using(database.alias)
-        .retrying()
-        # Whatever was tried for another reason as well waits out its own backoff.
-        .filter(
-            topic=topic, attempts=1, unroutable_since__isnull=False, available_at__gt=DatabaseNow()
-        )
-        .order_by("aggregate_type", "aggregate_id", "id")  # as their index has them
-    )
-    count, ends = 0, monotonic() + _MAKE_DUE_SECONDS
-    while monotonic() < ends and (
-        ids := list(waiting.values_list("id", flat=True)[:_MADE_DUE_AT_ONCE])
-    ):
-        rows = waiting.filter(id__in=ids)
-
-        def work(rows: OutboxMessageQuerySet = rows) -> int:
-            with database.transaction_between_claims():
-                return rows.update(available_at=DatabaseNow())
-
-        count += database.retrying(work)
-    if count:
-        logger.warning(
-            "Messages of %r get through again: %s that waited for it are due now.",
-            topic,
-            messages_in_words(count),
-            extra={"event": "topic_routable", "topic": topic, "count": count},
-        )
-    return count
