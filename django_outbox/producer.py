@@ -178,7 +178,7 @@ def enqueue(
         schema_version,
     )
     written = _insert(database, [prepared], on_conflict)
-    _announce(database, written)
+    _send_enqueued(database, written)
     return written[0] if written else None
 
 
@@ -240,8 +240,8 @@ def enqueue_many(
             if keeps_rows:
                 kept += written
             else:
-                _announce(database, written)
-    _announce(database, kept)
+                _send_enqueued(database, written)
+    _send_enqueued(database, kept)
     return kept if keeps_rows else count
 
 
@@ -481,7 +481,7 @@ def insert(
     ``payload`` and ``headers`` are what its texts say, for receivers of ``message_enqueued``.
     """
     written = _insert(database, [(row, _instance(row, payload, headers, database.alias))], "raise")
-    _announce(database, written)
+    _send_enqueued(database, written)
     return written[0]
 
 
@@ -507,7 +507,7 @@ def _insert(
     return written
 
 
-def _announce(database: Database, written: list[OutboxMessage]) -> None:
+def _send_enqueued(database: Database, written: list[OutboxMessage]) -> None:
     # The list of receivers is empty in most projects, and looking at it costs nothing.
     if not written or not message_enqueued.receivers:
         return

@@ -506,7 +506,7 @@ class PostgreSQL(Database):
                     cursor, [*self._isolation(), *self._as_prepared(statements)], params
                 )
             if self._uses_prepared:
-                self._prepared.kept(self.connection.connection)
+                self._prepared.mark_prepared(self.connection.connection)
         except DatabaseError as error:
             if is_void_plan(error) and self._disable_prepared():
                 return self._take(limits, lease)

@@ -63,7 +63,7 @@ class PreparedStatements:
     def commands(self, connection: Any, statements: Sequence[str]) -> list[str]:
         """What to send in place of the statements. Their parameters stay the same, in the same order.
 
-        Call ``kept`` when all of it has succeeded.
+        Call ``mark_prepared`` when all of it has succeeded.
         """
         session = self._sessions.setdefault(connection, _Session())
         if session.is_given_up:
@@ -73,8 +73,8 @@ class PreparedStatements:
             session.new.clear()
         return [command for sql in statements for command in session.commands(sql)]
 
-    def kept(self, connection: Any) -> None:
-        """The session knows now what it was told with the last commands."""
+    def mark_prepared(self, connection: Any) -> None:
+        """The last commands have succeeded: the session has their prepared statements."""
         session = self._sessions[connection]
         session.known |= session.new
         session.new.clear()
@@ -82,8 +82,8 @@ class PreparedStatements:
     def give_up(self, connection: Any) -> bool:
         """Send statements as they are from now on. False: that was so already."""
         session = self._sessions.setdefault(connection, _Session())
-        was_at_it, session.is_given_up = not session.is_given_up, True
-        return was_at_it
+        was_preparing, session.is_given_up = not session.is_given_up, True
+        return was_preparing
 
 
 class _Session:

@@ -17,8 +17,8 @@ from django_outbox.routing import EVERY_TOPIC, Routes, TopicSelection
 
 logger = logging.getLogger(__name__)
 
-#: The least seconds between two looks at whether a probe has its answer.
-_PROBE_LOOK = 0.2
+#: The least seconds between two checks of whether a probe has its answer.
+_PROBE_POLL = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +37,14 @@ class Probe:
         self.answer: str | None = None
         """None: not there yet. Empty: the broker takes messages. Otherwise the reason why not."""
         self._publisher = publisher
-        self._thread = threading.Thread(target=self._ask, name=f"outbox probe {alias}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"outbox probe {alias}", daemon=True)
         self._thread.start()
 
     def wait(self, seconds: float | None = None) -> None:
         """Wait for the answer."""
         self._thread.join(seconds)
 
-    def _ask(self) -> None:
+    def _run(self) -> None:
         try:
             self.answer = self._publisher.probe()
         except Exception as error:
@@ -81,9 +81,9 @@ class Breakers:
     def seconds_to_probe(self) -> float:
         """Until ``probe`` has something to do; infinite while every broker is up."""
         if self._probes:
-            return _PROBE_LOOK
+            return _PROBE_POLL
         due = min((self._breakers[alias].next_probe for alias in self.outages), default=inf)
-        return max(due - monotonic(), _PROBE_LOOK)
+        return max(due - monotonic(), _PROBE_POLL)
 
     def probe_first(self, topics: TopicSelection) -> None:
         """Probe the brokers of these topics before there is a message, so that a wrong password shows.

@@ -46,7 +46,7 @@ _PROBE_GRACE: Final = 1.0
 class Heartbeat:
     """The relay's row in ``RelayProcess``, for people and checks: the relay itself decides nothing by it.
 
-    Used by the relay's own thread, but for ``beat_meanwhile``.
+    Used by the relay's own thread, but for ``beat_in_background``.
     """
 
     def __init__(self, database: Database, name: str, topics: TopicSelection) -> None:
@@ -104,7 +104,7 @@ class Heartbeat:
                 extra={"event": "presence_unsaid", "relay": self._name},
             )
 
-    def beat_meanwhile(self) -> None:
+    def beat_in_background(self) -> None:
         """Say that the relay is alive while a consumer keeps its own thread. For another thread."""
         processes = RelayProcess.objects.using(self._database.alias)
         with suppress(DatabaseError), temporary_connection(self._database.alias):
@@ -235,7 +235,7 @@ class ServiceManager:
         # '@' stands for the NUL byte that an abstract address begins with.
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._has_watchdog = has_watchdog
-        self._told: Condition | None = None
+        self._last_sent: Condition | None = None
         self._next_ping = 0.0
 
     @classmethod
@@ -262,12 +262,12 @@ class ServiceManager:
 
     def __call__(self, condition: Condition) -> None:
         """Called after each turn of the loop: sends what has changed, and feeds the watchdog."""
-        lines = ["READY=1"] if self._told is None else []
-        if condition != self._told:
+        lines = ["READY=1"] if self._last_sent is None else []
+        if condition != self._last_sent:
             if condition.is_stopping:
                 lines.append("STOPPING=1")
             lines.append(f"STATUS={condition}")
-            self._told = condition
+            self._last_sent = condition
         if self._has_watchdog and (lines or monotonic() >= self._next_ping):
             self._next_ping = monotonic() + TOUCH_INTERVAL
             lines.append("WATCHDOG=1")

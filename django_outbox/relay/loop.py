@@ -36,7 +36,7 @@ from django_outbox.relay.health import Condition, Heartbeat, Watcher
 from django_outbox.relay.policy import BatchSize, ClaimCursor, settlements
 from django_outbox.relay.process import Stop, Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
-from django_outbox.relay.settle import PATIENCE, Totals, keep, settle
+from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
 
@@ -250,9 +250,9 @@ class Relay:
         self._in_flight.send(batch)
         if len(batch) >= limits.rows:
             self._batch_size.grow(self._in_flight.publishers)
-        while self._in_flight.is_first_to_settle and self._settle_next(_RECEIPTS_WAIT):
+        while self._in_flight.must_settle_first and self._settle_next(_RECEIPTS_WAIT):
             pass
-        self._in_flight.publish_here()
+        self._in_flight.publish_inline()
         # After a batch that was not full, the next claim waits for news.
         size = sum(each.size for each in batch.claimed)
         self._may_find_more = len(batch) >= limits.rows or 2 * size >= limits.bytes
@@ -291,8 +291,8 @@ class Relay:
             self.settings,
             self._publishers,
             stop,
-            partial(keep, self.database),
-            self._beat_meanwhile,
+            partial(prolong_lease, self.database),
+            self._beat_in_background,
         )
         with closing(self._in_flight):
             yield
@@ -352,7 +352,7 @@ class Relay:
         )
         self._report_condition(database_answers=False)
         self.database.connection.close()
-        self._pause(retry_delay(self._database_failures, PATIENCE).total_seconds())
+        self._pause(retry_delay(self._database_failures, DATABASE_BACKOFF).total_seconds())
 
     def _pause(self, seconds: float) -> bool:
         """Sleep while the database is away. False: the relay stops and may wait no longer."""
@@ -378,10 +378,10 @@ class Relay:
         brokers_down = tuple(sorted(self._breakers.outages))
         self._watcher(Condition(database_answers, brokers_down, is_stopping))
 
-    def _beat_meanwhile(self) -> None:
+    def _beat_in_background(self) -> None:
         """Send heartbeats from the lease thread while a handler blocks the relay's thread."""
         self._report_condition()
-        self._heartbeat.beat_meanwhile()
+        self._heartbeat.beat_in_background()
 
     def _log_progress(self) -> None:
         """Log the totals since the last progress line, unless all are zero."""

@@ -34,7 +34,7 @@ class Breaker:
     opened_at: float | None = None
     closed_at: float | None = None
     next_probe: float = 0.0
-    probes_in_vain: int = 0
+    probes_since_confirm: int = 0
     """Probes since the broker last took a message."""
 
     @property
@@ -61,7 +61,7 @@ class Breaker:
         if self.opened_at is None:
             return None
         # Counted either way: a broker that answers probes and takes no messages would flap.
-        self.probes_in_vain += 1
+        self.probes_since_confirm += 1
         if not answered:
             self._wait(now)
             return None
@@ -71,10 +71,12 @@ class Breaker:
 
     def worked(self) -> None:
         """The broker has taken a message: should it go down again, the waits are short again."""
-        self.probes_in_vain = 0
+        self.probes_since_confirm = 0
 
     def _wait(self, now: float) -> None:
-        ceiling = min(self.cap.total_seconds(), _FIRST_WAIT * 2 ** min(self.probes_in_vain, 16))
+        ceiling = min(
+            self.cap.total_seconds(), _FIRST_WAIT * 2 ** min(self.probes_since_confirm, 16)
+        )
         # At least half of it: an outage is no reason to hammer on the broker.
         self.next_probe = now + self.rng.uniform(ceiling / 2, ceiling)
 
@@ -184,7 +186,7 @@ OrderingOf: TypeAlias = Callable[[str], Ordering]
 """Topic -> how its route keeps order."""
 
 
-def queue_of(claimed: Claimed, ordering_of: OrderingOf) -> tuple[str, str] | None:
+def ordering_key(claimed: Claimed, ordering_of: OrderingOf) -> tuple[str, str] | None:
     """The aggregate in whose order the message stands; None for one that nothing holds back."""
     message = claimed.message
     if not message.is_ordered or ordering_of(message.topic) is Ordering.NONE:
@@ -202,11 +204,11 @@ def rounds(claimed: Sequence[Claimed], ordering_of: OrderingOf) -> list[list[Cla
     latest: dict[tuple[str, str], int] = {}
     for each in claimed:
         number = 0
-        queue = queue_of(each, ordering_of)
-        if queue is not None:
-            previous = latest.get(queue, -1)
+        key = ordering_key(each, ordering_of)
+        if key is not None:
+            previous = latest.get(key, -1)
             is_strict = ordering_of(each.message.topic) is Ordering.STRICT
-            latest[queue] = number = previous + 1 if is_strict else max(previous, 0)
+            latest[key] = number = previous + 1 if is_strict else max(previous, 0)
         while len(result) <= number:
             result.append([])
         result[number].append(each)

@@ -161,7 +161,7 @@ class Wakeup:
         self._rng = rng
         self._clock = clock
         self._interval = self._shortest
-        self._has_looked_in_vain = False
+        self._has_skipped_sleep = False
         self._woke_at = clock()
         self._wakeups: deque[float] = deque(maxlen=_BUSY_WAKEUPS)
         self._busy_until = 0.0
@@ -169,7 +169,7 @@ class Wakeup:
     def had_work(self) -> None:
         """There was something to do: poll soon again."""
         self._interval = self._shortest
-        self._has_looked_in_vain = False
+        self._has_skipped_sleep = False
         if self._listener is not None and self._clock() > self._woke_at + _LONG_WORK:
             self._listener.cancel()
 
@@ -196,13 +196,13 @@ class Wakeup:
         wait = self._longest if is_announced else interval
         due = seconds_until_due() if is_announced or wait > _LONG_SLEEP else None
         if due is not None and due <= 0:
-            if not self._has_looked_in_vain:
-                self._has_looked_in_vain = True
+            if not self._has_skipped_sleep:
+                self._has_skipped_sleep = True
                 return
             # What is due and was not claimed at once is locked by somebody, and worth no race.
             wait = interval
         else:
-            self._has_looked_in_vain = False
+            self._has_skipped_sleep = False
             wait = min(wait, inf if due is None else due)
         wait = min(wait, at_most)
         if self._listener is None:

@@ -26,14 +26,14 @@ from django_outbox.batches import Batch, Claimed
 from django_outbox.conf import OutboxSettings
 from django_outbox.observers import Publishing, publishing
 from django_outbox.publishers.base import Outcome, Publisher, Receipt, unexpected_error
-from django_outbox.relay.policy import is_exhausted, queue_of, rounds
+from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
 from django_outbox.relay.process import Stop
 from django_outbox.routing import Ordering
 
 NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"
 #: Gives a batch the whole lease again, but for rows that wait, which it releases. Returns what is left of the
 #: batch, and raises nothing.
-Keep: TypeAlias = Callable[[Batch, Set[int]], Batch]
+ProlongLease: TypeAlias = Callable[[Batch, Set[int]], Batch]
 #: Seconds between two heartbeats while a publisher works in the relay's own thread: a third of the silence by which
 #: a relay is taken to be gone. On SQLite each may be in the way of what a consumer writes.
 HEARTBEAT_INTERVAL = 20.0
@@ -73,13 +73,13 @@ class InFlightBatches:
         settings: OutboxSettings,
         publishers: Mapping[str, Publisher],
         stop: Stop | None,
-        keep: Keep = lambda batch, waiting: batch,
+        prolong: ProlongLease = lambda batch, waiting: batch,
         beat: Callable[[], object] = lambda: None,
     ) -> None:
         self._routes, self._retry = settings.routes, settings.retry
         self._publishers = publishers
         self._stop = stop
-        self._keep, self._beat = keep, beat
+        self._prolong, self._beat = prolong, beat
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._call_ends = inf
         """Until when the publisher that works in this thread may take."""
@@ -103,7 +103,7 @@ class InFlightBatches:
         return {alias for alias, count in self.publishers.items() if count >= DEPTH}
 
     def send(self, batch: Batch) -> None:
-        """Split the batch by publisher and hand the parts to worker threads, or to ``publish_here``."""
+        """Split the batch by publisher and hand the parts to worker threads, or to ``publish_inline``."""
         parts: dict[str | None, list[Claimed]] = {}
         for each in batch.claimed:
             route = self._routes.route_for(each.message.topic)
@@ -123,15 +123,15 @@ class InFlightBatches:
                 threading.Thread(target=self._work, name="outbox publishing", daemon=True).start()
 
     @property
-    def is_first_to_settle(self) -> bool:
-        """Whether ``publish_here`` would keep others in flight from being settled."""
+    def must_settle_first(self) -> bool:
+        """Whether ``publish_inline`` would keep others in flight from being settled."""
         return 0 < len(self._inline) < len(self._in_flight)
 
-    def publish_here(self) -> None:
+    def publish_inline(self) -> None:
         """Publish, in this thread, the parts that cannot go to a worker thread."""
         inline, self._inline = self._inline, []
         if inline:
-            with self._leases_kept(inline[0].batch):
+            with self._prolonging_leases(inline[0].batch):
                 for part in inline:
                     self._publish(part)
 
@@ -207,11 +207,11 @@ class InFlightBatches:
                     receipt = receipts[each.row_id]
                     if receipt.outcome is Outcome.CONFIRMED:
                         continue
-                    if queue := queue_of(each, self._ordering_of):
-                        blocked.add((queue, each.message.topic if receipt.is_unroutable else ""))
+                    if key := ordering_key(each, self._ordering_of):
+                        blocked.add((key, each.message.topic if receipt.is_unroutable else ""))
 
     @contextmanager
-    def _leases_kept(self, batch: Batch) -> Iterator[None]:
+    def _prolonging_leases(self, batch: Batch) -> Iterator[None]:
         """Prolong the in-flight leases from a background thread, once half of this batch's lease is spent.
 
         Not for ever: a consumer that hangs is to run out of attempts.
@@ -219,7 +219,7 @@ class InFlightBatches:
         is_over = threading.Event()
         self._call_ends = inf
 
-        def keep() -> None:
+        def prolong() -> None:
             due = batch.half_time + 0.01  # after it no round begins
             while (
                 not is_over.wait(min(max(due - monotonic(), 0), HEARTBEAT_INTERVAL))
@@ -229,24 +229,22 @@ class InFlightBatches:
                 if monotonic() < due:
                     continue
                 for part in self._in_flight:
-                    kept = self._keep(part.batch, set(part.waiting))
+                    kept = self._prolong(part.batch, set(part.waiting))
                     part.released += len(part.batch) - len(kept)
                     part.batch = kept
                 due = monotonic() + batch.lease.total_seconds() / 3
 
-        keeper = threading.Thread(target=keep, name="outbox lease", daemon=True)
-        keeper.start()
+        thread = threading.Thread(target=prolong, name="outbox lease", daemon=True)
+        thread.start()
         try:
             yield
         finally:
             is_over.set()
-            keeper.join()
+            thread.join()
 
     def _is_blocked(self, claimed: Claimed, blocked: Set[tuple[tuple[str, str], str]]) -> bool:
-        queue = queue_of(claimed, self._ordering_of) if blocked else None
-        return queue is not None and (
-            (queue, "") in blocked or (queue, claimed.message.topic) in blocked
-        )
+        key = ordering_key(claimed, self._ordering_of) if blocked else None
+        return key is not None and ((key, "") in blocked or (key, claimed.message.topic) in blocked)
 
     def _publish_round(self, alias: str, claimed: Sequence[Claimed]) -> dict[int, Receipt]:
         """One call of the publisher; a receipt for each row."""

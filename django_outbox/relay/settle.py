@@ -1,4 +1,4 @@
-"""Write the settlements of a batch back, fenced, and tell of what became of it.
+"""Write the settlements of a batch back, fenced, and send their signals.
 
 A settle that does not reach the database is repeated until the lease is over, or the relay may wait no
 longer; then the rows are somebody else's, and each may be published once more under the same message id.
@@ -37,7 +37,7 @@ from django_outbox.policies import RetryPolicy, retry_delay
 logger = logging.getLogger(__name__)
 
 #: Between two tries at a database that is away.
-PATIENCE = RetryPolicy(base=timedelta(seconds=0.2), cap=timedelta(seconds=5))
+DATABASE_BACKOFF = RetryPolicy(base=timedelta(seconds=0.2), cap=timedelta(seconds=5))
 
 
 @dataclass(slots=True)
@@ -120,7 +120,7 @@ def _write(
                 extra={"event": "settle_repeated", "database": database.alias},
             )
         if monotonic() >= batch.lease_end or not pause(
-            retry_delay(attempt, PATIENCE).total_seconds()
+            retry_delay(attempt, DATABASE_BACKOFF).total_seconds()
         ):
             logger.error(
                 "%d messages could not be settled (%s). They will be published again.",
@@ -158,7 +158,7 @@ def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> N
         signals.tell_lease_lost([each.message for each in lost])
 
 
-def keep(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
+def prolong_lease(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
     """Have the lease end a whole lease from now, and release the rows that wait. For a thread of its own.
 
     Returns what is left of the batch: all of it while the database is away. The next call comes before the

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from django_outbox.batches import Claimed
 from django_outbox.messages import Message
-from django_outbox.relay.policy import queue_of, rounds
+from django_outbox.relay.policy import ordering_key, rounds
 from django_outbox.routing import Ordering
 
 ORDERINGS = {"strict": Ordering.STRICT, "relaxed": Ordering.RELAXED, "none": Ordering.NONE}
@@ -45,9 +45,9 @@ def test_every_message_goes_out_once(batch):
 def test_a_strict_message_follows_its_aggregates_earlier_ones_by_a_round(batch):
     number = numbered(batch)
     for position, each in enumerate(batch):
-        queue = queue_of(each, ORDERINGS.__getitem__)
+        queue = ordering_key(each, ORDERINGS.__getitem__)
         earlier = [
-            e for e in batch[:position] if queue and queue_of(e, ORDERINGS.__getitem__) == queue
+            e for e in batch[:position] if queue and ordering_key(e, ORDERINGS.__getitem__) == queue
         ]
         for other in earlier:
             if each.message.topic == "strict":
@@ -66,7 +66,7 @@ def test_within_a_round_messages_keep_their_order(batch):
 def test_what_nothing_holds_back_goes_out_at_once(batch):
     number = numbered(batch)
     for each in batch:
-        if queue_of(each, ORDERINGS.__getitem__) is None:
+        if ordering_key(each, ORDERINGS.__getitem__) is None:
             assert number[each.row_id] == 0
 
 
