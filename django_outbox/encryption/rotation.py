@@ -95,11 +95,15 @@ class Census:
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
-    """A value that was left as it was. ``reason`` never holds it."""
+class FailedRow:
+    """A row that could not be re-encrypted and is unchanged. ``reason`` never holds its value."""
 
     pk: Any
     reason: str
+
+
+#: A public alias, which custom sources import.
+Failure = FailedRow
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +114,7 @@ class Step:
     changed: int = 0
     #: Written by somebody else between reading and writing; the next pass looks again.
     raced: int = 0
-    failures: tuple[Failure, ...] = ()
+    failures: tuple[FailedRow, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,7 +413,7 @@ class FieldSource:
         current = ExpressionWrapper(self._is_current(task), output_field=BooleanField())
         batch = _batch(rows.values_list("pk", self._stored, current), after, task.limit)
         changes: list[Change] = []
-        failures: list[Failure] = []
+        failures: list[FailedRow] = []
         for pk, raw, is_current in batch:
             if is_current and self._is_as_it_looks(raw, task):
                 continue
@@ -417,9 +421,9 @@ class FieldSource:
                 anew = StoredValue(self._sealed_anew(raw, task), self.field.seal_context)
                 changes.append(Change(pk, (anew,), old=raw))
             except EncryptionError as error:
-                failures.append(Failure(pk, str(error)))
+                failures.append(FailedRow(pk, str(error)))
             except (ValidationError, ValueError, TypeError):
-                failures.append(Failure(pk, "a clear value that is none of the field's type."))
+                failures.append(FailedRow(pk, "a clear value that is none of the field's type."))
         changed, raced = len(changes), 0
         if not task.dry_run:
             # On MongoDB a value that is refused would not take those before it back.
@@ -518,7 +522,7 @@ class FieldSource:
         key = verify_for_writing(keyring(), task.using)
         return seal(plaintext, key, context, tag)
 
-    def _write(self, changes: list[Change], using: str) -> tuple[int, list[Failure]]:
+    def _write(self, changes: list[Change], using: str) -> tuple[int, list[FailedRow]]:
         """Returns how many values others had written meanwhile, and those that were refused."""
         __traceback_hide__ = True
         for attempt in range(1, _TRIES + 1):
@@ -529,7 +533,7 @@ class FieldSource:
                 # A tag collided. Bisecting the batch finds the row.
                 if len(changes) == 1:
                     reason = "another row has the same value, and it must be unique."
-                    return 0, [Failure(changes[0].pk, reason)]
+                    return 0, [FailedRow(changes[0].pk, reason)]
                 middle = len(changes) // 2
                 raced, failures = self._write(changes[:middle], using)
                 more_raced, more_failures = self._write(changes[middle:], using)

@@ -35,7 +35,7 @@ from django_outbox.encryption.crypto import (
 )
 from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound
 from django_outbox.encryption.fingerprints import verify_for_writing
-from django_outbox.encryption.rotation import Census, Failure, Step, Task
+from django_outbox.encryption.rotation import Census, FailedRow, Step, Task
 from django_outbox.event_types.registry import all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_strange, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
@@ -87,7 +87,7 @@ class PayloadSource:
         """Seal the next batch anew."""
         batch = _batch(task.using, _PENDING_OR_DEAD, after or 0, task.limit)
         outdated = [row.pk for row in batch if not _is_current(row, task)]
-        changed, failures = 0, list[Failure]()
+        changed, failures = 0, list[FailedRow]()
         raced = 0
         if outdated and task.dry_run:
             changed = len(outdated)
@@ -96,7 +96,7 @@ class PayloadSource:
         end = batch[-1].pk if len(batch) == task.limit else None
         return Step(end, changed, raced, tuple(failures))
 
-    def _seal_anew(self, pks: list[int], task: Task) -> tuple[int, int, list[Failure]]:
+    def _seal_anew(self, pks: list[int], task: Task) -> tuple[int, int, list[FailedRow]]:
         verify_for_writing(keyring(), task.using)
         database = database_for(task.using)
         # A relay's lease is left alone, and so is a row that somebody writes to right now.
@@ -106,14 +106,14 @@ class PayloadSource:
         columns = ("message_id", "topic", "schema_version", "payload", "index_tag", "size")
         fields = [OutboxMessage._meta.get_field(name) for name in columns[3:]]
 
-        def seal() -> tuple[int, list[Failure]]:
-            sealed, failures = list[OutboxMessage](), list[Failure]()
+        def seal() -> tuple[int, list[FailedRow]]:
+            sealed, failures = list[OutboxMessage](), list[FailedRow]()
             with database.transaction_between_claims():
                 for message in locking.only(*columns).all():
                     try:
                         _seal_one(message, task)
                     except EncryptionError as error:
-                        failures.append(Failure(message.pk, str(error)))
+                        failures.append(FailedRow(message.pk, str(error)))
                     else:
                         sealed.append(message)
                 for batch in in_statements(sealed, lambda message: message.size):
