@@ -2,6 +2,7 @@
 
 To read in this order: how a value is sealed (``fields``, ``crypto``, ``keyrings``), how it is found
 (``blind_index``, ``queries``), and how it gets another key (``rotation``, ``fingerprints``).
+Members of payloads are sealed in ``jwe``.
 
 A Django app of its own (label ``django_outbox_encryption``): it imports nothing else of
 django_outbox and can be used alone. The path of the fields here enters users' migrations and is

@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from django_outbox.encryption.crypto import parse_jwks
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     EncryptionSettingsError,
     KeyringError,
 )
+from django_outbox.encryption.jwe import parse_jwks
 from django_outbox.encryption.keyrings import Key, Keyring, KeyState, key_from_text, parse_keyring
 
 Loaded = TypeVar("Loaded")

@@ -15,12 +15,12 @@ from typing import Any
 
 from django_outbox.conf import outbox_settings
 from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring, topic_keys
-from django_outbox.encryption.crypto import WRAPPER, wrap
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     KeyDestroyed,
     PlaintextFound,
 )
+from django_outbox.encryption.jwe import WRAPPER, wrap
 from django_outbox.event_types.registry import (
     EventType,
     NoUpcaster,

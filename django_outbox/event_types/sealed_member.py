@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Any, NoReturn
 
-from django_outbox.encryption.crypto import WRAPPER, member_kid, wrap
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
+from django_outbox.encryption.jwe import WRAPPER, member_kid, wrap
 
 #: Serialisers, which call ``len()`` on every dictionary.
 _WRITERS = frozenset({"json.encoder", "celery.utils.saferepr"})

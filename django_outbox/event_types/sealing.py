@@ -18,14 +18,6 @@ from django_outbox.encryption.conf import (
     keyring_if_configured,
     topic_keys,
 )
-from django_outbox.encryption.crypto import (
-    WRAPPER,
-    is_wrapper,
-    member_place,
-    open_member,
-    seal_member,
-    wrap,
-)
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
@@ -35,6 +27,14 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
 )
 from django_outbox.encryption.fingerprints import verify_for_searching, verify_for_writing
+from django_outbox.encryption.jwe import (
+    WRAPPER,
+    is_wrapper,
+    member_place,
+    open_member,
+    seal_member,
+    wrap,
+)
 from django_outbox.encryption.keyrings import Key, Keyring, blind_tag
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.normalisers import normalise

@@ -24,7 +24,9 @@ from django.db.models.functions import Cast
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.conf import INDEX, keyring
-from django_outbox.encryption.crypto import (
+from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound
+from django_outbox.encryption.fingerprints import verify_for_writing
+from django_outbox.encryption.jwe import (
     WRAPPER,
     is_wrapper,
     member_kid,
@@ -33,8 +35,6 @@ from django_outbox.encryption.crypto import (
     seal_member,
     wrap,
 )
-from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound
-from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Census, FailedRow, Step, Task
 from django_outbox.event_types.registry import all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_strange, sealed_members, tag_of

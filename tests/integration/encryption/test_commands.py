@@ -13,7 +13,7 @@ from django.core.management import CommandError, call_command
 from django.core.management.base import SystemCheckError
 from django.db import connections
 
-from django_outbox.encryption import crypto, rotation, stored_values
+from django_outbox.encryption import jwe, rotation, stored_values
 from django_outbox.encryption.checks import check_fingerprints
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
@@ -86,7 +86,7 @@ def test_status_fails_on_what_cannot_be_read(default: list[str], problem: str, r
 
 def test_an_exported_key_is_the_topics_alone(rings: Any):
     jwk = json.loads(call("outbox_keys", "export", topic="invoice.issued"))
-    assert jwk == crypto.exported_jwk(keyring(), "invoice.issued")
+    assert jwk == jwe.exported_jwk(keyring(), "invoice.issued")
     assert jwk != json.loads(call("outbox_keys", "export", topic="invoice.paid"))
     rings(default=[entry("b"), entry("a", "retired")])
     assert json.loads(call("outbox_keys", "export", topic="invoice.issued", kid="a")) == jwk

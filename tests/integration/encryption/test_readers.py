@@ -14,7 +14,7 @@ import pytest
 from jwcrypto import jwe as jwcrypto_jwe
 from jwcrypto import jwk as jwcrypto_jwk
 
-from django_outbox.encryption import crypto
+from django_outbox.encryption import jwe
 from django_outbox.encryption.exceptions import DecryptionFailed
 from django_outbox.encryption.keyrings import parse_keyring
 from tests.integration.encryption.conftest import entry
@@ -70,16 +70,16 @@ def header(kid: str = "b") -> dict[str, str]:
 
 
 def seal(member: str) -> str:
-    return crypto.seal_member(member, keyring=ring(), **PLACE)
+    return jwe.seal_member(member, keyring=ring(), **PLACE)
 
 
 def open_here(token: str) -> str:
-    return crypto.open_member(token, keyring=ring(), **PLACE)
+    return jwe.open_member(token, keyring=ring(), **PLACE)
 
 
 @pytest.mark.parametrize("member", MEMBERS, ids=lambda member: member[:12])
 def test_jwcrypto_opens_what_is_sealed_here(member: str):
-    key = jwcrypto_jwk.JWK(**crypto.exported_jwk(ring(), PLACE["topic"]))
+    key = jwcrypto_jwk.JWK(**jwe.exported_jwk(ring(), PLACE["topic"]))
     token = jwcrypto_jwe.JWE()
     token.deserialize(seal(member), key)
     assert token.payload.decode() == member
@@ -89,13 +89,13 @@ def test_jwcrypto_opens_what_is_sealed_here(member: str):
 @pytest.mark.parametrize("kid", ["a", "b"])
 @pytest.mark.parametrize("member", MEMBERS, ids=lambda member: member[:12])
 def test_what_jwcrypto_seals_opens_here(member: str, kid: str):
-    key = jwcrypto_jwk.JWK(**crypto.exported_jwk(ring(), PLACE["topic"], kid))
+    key = jwcrypto_jwk.JWK(**jwe.exported_jwk(ring(), PLACE["topic"], kid))
     token = jwcrypto_jwe.JWE(member.encode(), protected=json.dumps(header(kid)), recipient=key)
     assert open_here(token.serialize(compact=True)) == member
 
 
 def test_the_key_of_another_topic_opens_nothing():
-    key = jwcrypto_jwk.JWK(**crypto.exported_jwk(ring(), "invoice.issued"))
+    key = jwcrypto_jwk.JWK(**jwe.exported_jwk(ring(), "invoice.issued"))
     with pytest.raises(jwcrypto_jwe.InvalidJWEData):
         jwcrypto_jwe.JWE().deserialize(seal('"x"'), key)
 
@@ -125,13 +125,13 @@ def _path_of(exported: Any) -> str:
 
 
 def test_jose_under_node_opens_what_is_sealed_here(tmp_path: Path):
-    jwk = crypto.exported_jwk(ring(), PLACE["topic"])
+    jwk = jwe.exported_jwk(ring(), PLACE["topic"])
     answer = run_node(tmp_path, jwk=jwk, tokens=[seal(member) for member in MEMBERS])
     assert answer["opened"] == [[member, header()] for member in MEMBERS]
 
 
 def test_what_jose_under_node_seals_opens_here(tmp_path: Path):
-    jwk = crypto.exported_jwk(ring(), PLACE["topic"])
+    jwk = jwe.exported_jwk(ring(), PLACE["topic"])
     answer = run_node(tmp_path, jwk=jwk, plaintexts=MEMBERS)
     assert [open_here(token) for token in answer["sealed"]] == MEMBERS
     elsewhere = run_node(

@@ -13,8 +13,8 @@ from django_outbox import enqueue
 from django_outbox.databases import database_for
 from django_outbox.encryption.checks import check_fingerprints
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.crypto import open_member, seal_member, wrap
 from django_outbox.encryption.exceptions import StillInUse
+from django_outbox.encryption.jwe import open_member, seal_member, wrap
 from django_outbox.encryption.keyrings import Key, Keyring
 from django_outbox.encryption.rotation import Task, destroy, reencrypt
 from django_outbox.event_types import event_type

@@ -20,8 +20,8 @@ from django_outbox.consumers.inbox import failure_of, process_once
 from django_outbox.consumers.registry import Consumer
 from django_outbox.encryption import reload_keyrings
 from django_outbox.encryption.checks import check_keyrings
-from django_outbox.encryption.crypto import exported_jwk, is_wrapper, seal_member, wrap
 from django_outbox.encryption.exceptions import KeyringError, UnknownKey
+from django_outbox.encryption.jwe import exported_jwk, is_wrapper, seal_member, wrap
 from django_outbox.encryption.keyrings import Key, Keyring, entry_of
 from django_outbox.event_types import event_type, upcasts
 from django_outbox.event_types.registry import forget_event_type, forget_upcaster

@@ -10,7 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.encryption.crypto import (
+from django_outbox.encryption.exceptions import (
+    DecryptionFailed,
+    KeyDestroyed,
+    KeyDisabled,
+    UnknownKey,
+)
+from django_outbox.encryption.jwe import (
     encode_bytes,
     exported_jwk,
     is_wrapper,
@@ -19,12 +25,6 @@ from django_outbox.encryption.crypto import (
     parse_jwks,
     seal_member,
     wrap,
-)
-from django_outbox.encryption.exceptions import (
-    DecryptionFailed,
-    KeyDestroyed,
-    KeyDisabled,
-    UnknownKey,
 )
 from django_outbox.encryption.keyrings import Key, Keyring, KeyState
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.encryption import crypto
+from django_outbox.encryption import jwe
 from django_outbox.encryption.crypto import forget_ciphers, open_stored, seal
 from django_outbox.encryption.exceptions import DecryptionFailed, UnknownKey
 from django_outbox.encryption.keyrings import Key, Keyring, KeyState, forget_derived_keys, pae
@@ -27,11 +27,11 @@ def test_what_is_sealed_opens(plaintext: bytes, tag: str | None):
 
 @given(st.binary(max_size=100))
 def test_base64url_has_one_spelling(raw: bytes):
-    encoded = crypto.encode_bytes(raw)
-    assert crypto.decode_bytes(encoded) == raw
+    encoded = jwe.encode_bytes(raw)
+    assert jwe.decode_bytes(encoded) == raw
     for wrong in (encoded + "=", encoded + "A", encoded + "\n", " " + encoded, encoded + "é"):
         try:
-            assert crypto.decode_bytes(wrong) != raw
+            assert jwe.decode_bytes(wrong) != raw
         except ValueError:
             continue
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from django_outbox.encryption import crypto
+from django_outbox.encryption import jwe
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.keyrings import Key, Keyring, blind_tag, derive, fingerprint, pae
 from django_outbox.encryption.normalisers import normalise
@@ -64,7 +64,7 @@ def test_the_tag_of_a_value(case: dict[str, Any]):
 
 def test_a_sealed_member():
     place = {name: MEMBER[name] for name in ("topic", "message_id", "pointer")}
-    sealed = crypto.seal_member(
+    sealed = jwe.seal_member(
         MEMBER["plaintext_json"],
         keyring=RING,
         content_key=bytes.fromhex(MEMBER["cek_hex"]),
@@ -72,8 +72,8 @@ def test_a_sealed_member():
         **place,
     )
     assert sealed == MEMBER["jwe"]
-    assert crypto.open_member(MEMBER["jwe"], keyring=RING, **place) == MEMBER["plaintext_json"]
+    assert jwe.open_member(MEMBER["jwe"], keyring=RING, **place) == MEMBER["plaintext_json"]
 
 
 def test_the_exported_key_of_a_topic():
-    assert crypto.exported_jwk(RING, MEMBER["topic"]) == MEMBER["jwk"]
+    assert jwe.exported_jwk(RING, MEMBER["topic"]) == MEMBER["jwk"]

@@ -13,7 +13,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import close_old_connections
 
-from django_outbox.encryption import conf, crypto, rotation
+from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.key_report import key_report, record_export
 from django_outbox.encryption.keyrings import KEY_BYTES, Key, KeyState, entry_of
@@ -84,7 +84,7 @@ class Command(BaseCommand):
 
     def export(self, topic: str, kid: str | None, recipient: str) -> None:
         """Print the topic's key, and note who gets it."""
-        jwk = crypto.exported_jwk(conf.keyring(), topic, kid)
+        jwk = jwe.exported_jwk(conf.keyring(), topic, kid)
         if recipient:
             record_export(topic, recipient, jwk["kid"])
         self.stdout.write(json.dumps(jwk))
