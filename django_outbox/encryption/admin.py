@@ -1,4 +1,4 @@
-"""Searching sealed values in the admin, and the page of the keys."""
+"""Search sealed values in the admin. Importing this module adds ``key_admin`` to the default site."""
 
 from __future__ import annotations
 
@@ -8,13 +8,9 @@ from typing import Any
 
 from django.apps import apps
 from django.contrib import admin
-from django.core.exceptions import PermissionDenied
 from django.db.models import Model, Q, QuerySet
-from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 
-from django_outbox.encryption.key_report import key_report
-from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.key_admin import register
 from django_outbox.encryption.normalisers import normalise
 from django_outbox.encryption.queries import encrypted_field_at
 
@@ -67,68 +63,6 @@ def _can_match(model: type[Model], name: str, term: str) -> bool:
     except (TypeError, ValueError):
         return False
     return normalise(text, field.blind_index.normalisers) != ""
-
-
-class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generic in the stubs only
-    """A report instead of a list. Permission: ``view_keyfingerprint``; no key and no value is shown.
-
-    Counting reads every sealed value of every source, so it happens by a POST alone.
-    """
-
-    def get_urls(self) -> list[Any]:
-        """The report, and nothing else: rows of this table are not for people."""
-        name = f"{self.opts.app_label}_{self.opts.model_name}_changelist"
-        path, *_ = [each for each in super().get_urls() if each.name == name]
-        return [path]
-
-    def changelist_view(
-        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
-    ) -> HttpResponse:
-        """What ``outbox_keys status`` tells; the counts where they were asked for."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-        is_counted = request.method == "POST"
-        report = key_report(count=is_counted)
-        request.current_app = self.admin_site.name
-        context = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "title": self.opts.verbose_name_plural,
-            "rings": [(name, list(keys.items())) for name, keys in report.keys.items()],
-            "values": [
-                (source, using, counted)
-                for source, by_database in report.values.items()
-                for using, counted in by_database.items()
-            ],
-            "topic_keys": report.topic_keys,
-            "exports": report.exports,
-            "problems": report.problems,
-            "is_counted": is_counted,
-            **(extra_context or {}),
-        }
-        template = "admin/django_outbox_encryption/keyfingerprint/change_list.html"
-        return TemplateResponse(request, template, context)
-
-    def has_add_permission(self, request: HttpRequest) -> bool:
-        """Fingerprints are recorded when a key is first used."""
-        return False
-
-    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Fingerprints never change."""
-        return False
-
-    def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Without its fingerprint a known key id could be reused for another key."""
-        return False
-
-    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Whoever has ``view_keyfingerprint``."""
-        return request.user.has_perm(f"{self.opts.app_label}.view_{self.opts.model_name}")
-
-
-def register(site: admin.AdminSite) -> None:
-    """Register the page of the keys on a custom admin site. The default site has it already."""
-    site.register(KeyFingerprint, KeyFingerprintAdmin)
 
 
 if apps.is_installed("django_outbox.encryption"):
