@@ -24,12 +24,12 @@ from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
 from django_outbox.encryption import conf, crypto, fingerprints, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
-from django_outbox.encryption.fields import EncryptedField
+from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.key_report import find_unreadable
 from django_outbox.encryption.keyrings import Keyring, KeyState
 from django_outbox.encryption.providers import FileKeys, load_topic_keys
 from django_outbox.encryption.queries import encrypted_field_at, label_of
-from django_outbox.encryption.rotation import FieldSource, blind_indexes, encrypted_fields
+from django_outbox.encryption.rotation import FieldSource
 
 
 def register() -> None:
@@ -80,8 +80,9 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
         if provider.local:
             found += _check_ring(name, rings)
     found += _check_topic_keys(local=True)
-    for name, columns in ((conf.DEFAULT, encrypted_fields), (conf.INDEX, blind_indexes)):
-        if name not in settings.providers and any(columns(apps.get_models())):
+    columns = [column for model in apps.get_models() for column in model._meta.local_fields]
+    for name, kind in ((conf.DEFAULT, EncryptedField), (conf.INDEX, BlindIndexField)):
+        if name not in settings.providers and any(isinstance(each, kind) for each in columns):
             text = f'OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"] is not set, but models need it.'
             hint = f"{_GENERATE}. Without it nothing can be sealed, opened or looked up."
             found.append(_message("W001", text, hint))
@@ -374,7 +375,7 @@ def _check_text(model: type[Model]) -> Iterator[CheckMessage]:
 
 def _check_contexts() -> Iterator[CheckMessage]:
     by_context: dict[str, list[EncryptedField]] = defaultdict(list)
-    for field in encrypted_fields(apps.get_models()):
+    for field in encrypted_fields():
         by_context[field.seal_context].append(field)
     for context, fields in by_context.items():
         if len(fields) > 1:
@@ -405,7 +406,7 @@ def check_stored(
 
     Runs only where databases are named: ``check --database default``, ``migrate``.
     """
-    fields = list(encrypted_fields(apps.get_models()))
+    fields = list(encrypted_fields())
     if not databases or not fields or conf.settings_problems():
         return []
     # Imported here: no other process needs the machinery of migrations.
@@ -445,7 +446,7 @@ def check_recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> list[C
 def _recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> dict[EncryptedField, str]:
     """Fields that do not name their context, and have another one in the migrations."""
     found = {}
-    for field in encrypted_fields(apps.get_models()):
+    for field in encrypted_fields():
         before = None if field.has_given_context else recorded(field)
         if isinstance(before, EncryptedField) and before.seal_context != field.seal_context:
             found[field] = before.seal_context
@@ -501,7 +502,7 @@ def _wrong_contexts(sealed_for: Mapping[EncryptedField, str]) -> Iterator[CheckM
     for field, context in sealed_for.items():
         by_line[field.creation_counter][field] = context
     for line, contexts in by_line.items():
-        shared = [f for f in encrypted_fields(apps.get_models()) if f.creation_counter == line]
+        shared = [f for f in encrypted_fields() if f.creation_counter == line]
         contexts |= {f: f.seal_context for f in shared if f.has_given_context and f not in contexts}
         written = repr(next(iter(contexts.values())))
         if len(shared) > 1:

@@ -29,8 +29,8 @@ from django.db.models.sql import Query, RawQuery
 from django.http import HttpRequest
 from django.views.debug import SafeExceptionReporterFilter
 
+from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.masking import MASK
-from django_outbox.encryption.rotation import encrypted_fields
 
 #: A text in a statement. In MySQL's a backslash may stand before a quotation mark.
 _LITERAL = re.compile(r"'(?:[^']|'')*'")
@@ -81,7 +81,7 @@ def _is_personal(sql: str) -> bool:
 def _personal_tables() -> frozenset[str]:
     models = apps.get_models(include_auto_created=True)
     ours = {model for model in models if model._meta.app_label.startswith("django_outbox")}
-    sealed = {field.model for field in encrypted_fields(models)}
+    sealed = {field.model for field in encrypted_fields()}
     return frozenset(model._meta.db_table for model in ours | sealed)
 
 
@@ -132,7 +132,7 @@ def _masked_words(quoted: str, names: set[str]) -> str:
 def mask_field_value(error: Exception) -> None:
     """Mask the value that a deserialiser could not take, where the model has encrypted fields."""
     text = str(error)
-    models = {field.model for field in encrypted_fields(apps.get_models())}
+    models = {field.model for field in encrypted_fields()}
     if any(f"({model._meta.label_lower}:pk=" in text for model in models):
         error.args = (re.sub(r"(field_value was ').*", rf"\1{MASK}'", text, flags=re.DOTALL),)
 

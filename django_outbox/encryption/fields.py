@@ -11,11 +11,12 @@ Django prints the variables of frames on exception pages, except of those that s
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
+from django.apps import apps
 from django.core.exceptions import ValidationError
 from django.db import DatabaseError, models
 from django.db.models.lookups import Exact
@@ -403,6 +404,12 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
 
         rest_framework.register(type(self))
         return type(self)
+
+
+def encrypted_fields() -> Iterator[EncryptedField]:
+    """Every encrypted field of the project, each with the model that has its column."""
+    for model in apps.get_models():
+        yield from (each for each in model._meta.local_fields if isinstance(each, EncryptedField))
 
 
 def _pk_of_row_with(field: Any, raw: str, connection: Any) -> object:

@@ -16,7 +16,6 @@ from datetime import timedelta
 from itertools import chain
 from typing import Any, Protocol
 
-from django.apps import apps
 from django.core.exceptions import ValidationError
 from django.db import (
     DEFAULT_DB_ALIAS,
@@ -32,7 +31,6 @@ from django.db.models import (
     Case,
     Count,
     ExpressionWrapper,
-    Model,
     Q,
     Value,
     When,
@@ -41,7 +39,6 @@ from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import Exact, GreaterThan
 
 from django_outbox.encryption import conf, crypto, fingerprints
-from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.crypto import open_stored, seal
@@ -52,27 +49,12 @@ from django_outbox.encryption.exceptions import (
     StillInUse,
     UnknownKey,
 )
-from django_outbox.encryption.fields import EncryptedField
+from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.keyrings import KID_LENGTH, Key, KeyState
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.queries import stored_text
-
-
-def encrypted_fields(models: Iterable[type[Model]]) -> Iterator[EncryptedField]:
-    """Every encrypted field of these models, each with the model that has its column."""
-    return (
-        f for model in models for f in model._meta.local_fields if isinstance(f, EncryptedField)
-    )
-
-
-def blind_indexes(models: Iterable[type[Model]]) -> Iterator[BlindIndexField]:
-    """Every blind index of these models."""
-    return (
-        f for model in models for f in model._meta.local_fields if isinstance(f, BlindIndexField)
-    )
-
 
 # What a source is, and what it says of its values.
 
@@ -167,7 +149,7 @@ def register_source(source: Source) -> None:
 
 def sources() -> list[Source]:
     """Every encrypted field of every model, by its label, and what was registered."""
-    columns = [FieldSource(each) for each in encrypted_fields(apps.get_models())]
+    columns = [FieldSource(each) for each in encrypted_fields()]
     return [*sorted(columns, key=lambda source: source.name), *_registered.values()]
 
 

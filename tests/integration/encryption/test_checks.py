@@ -264,7 +264,11 @@ def test_a_wrong_key_under_a_known_id(rings: Callable[..., None], database: Any)
 def check(meta: dict[str, Any] | None = None, **fields: Any) -> list[str]:
     """The ids for a model with these fields, made in a registry of its own."""
     options = type("Meta", (), {"app_label": "encryptionapp", **(meta or {})})
-    with isolate_apps("tests.encryptionapp") as apps, patch.object(models_checks, "apps", apps):
+    with (
+        isolate_apps("tests.encryptionapp") as apps,
+        patch.object(models_checks, "apps", apps),
+        patch("django_outbox.encryption.fields.apps", apps),
+    ):
         type("Checked", (models.Model,), {"__module__": __name__, "Meta": options, **fields})
         return ids(check_models())
 
