@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID
 
-from django.db import connections
 from django.db.models import Case, F, Q, TextField, When
 from django.db.models.functions import Cast
+from django.db.models.lookups import Contains
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
@@ -178,16 +178,20 @@ def _all(using: str, which: Q) -> Iterator[_Row]:
 def _batch(using: str, which: Q, after: int, limit: int) -> list[_Row]:
     marked = {each.topic for each in all_event_types() if each.has_personal}
     # Chosen in the column and not in the WHERE: each batch then is a piece of the primary key's index.
-    # Without its "$": MongoDB would take the word for the name of a member.
-    payload = Case(When(Q(text__contains=WRAPPER[1:]) | Q(topic__in=marked), then=F("payload")))
+    payload = Case(When(_may_be_sealed("payload") | Q(topic__in=marked), then=F("payload")))
     rows = (
         OutboxMessage.objects.using(using)
         .filter(which, pk__gt=after)
         .order_by("pk")
-        .alias(text=Cast("payload", TextField()))
         .values_list("pk", "message_id", "topic", "schema_version", payload, "index_tag")
     )
     return [_Row(*values) for values in rows[:limit]]
+
+
+def _may_be_sealed(column: str) -> Q:
+    """Whether the text of a JSON column has the wrapper's name anywhere."""
+    # Without its "$": MongoDB would take the word for the name of a member.
+    return Q(Contains(Cast(column, TextField()), WRAPPER[1:]))
 
 
 def _is_current(row: _Row, task: Task) -> bool:
@@ -217,13 +221,8 @@ def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
 def _result_kids(using: str) -> Iterator[str]:
     """The key that each sealed result of a task names. Results go with their messages."""
     after = 0
-    runs = TaskRun.objects.using(using).order_by("pk")
-    # MongoDB has them as text, and looks into no member.
-    is_text = connections[using].vendor == "mongodb"
-    sealed = (
-        runs.exclude(return_value=None) if is_text else runs.filter(return_value__has_key=WRAPPER)
-    )
-    values = sealed.values_list("pk", "return_value")
+    runs = TaskRun.objects.using(using).filter(_may_be_sealed("return_value")).order_by("pk")
+    values = runs.values_list("pk", "return_value")
     while chunk := list[tuple[int, Any]](values.filter(pk__gt=after)[:_CHUNK]):
         yield from (member_kid(value[WRAPPER]) for _, value in chunk if is_wrapper(value))
         after = chunk[-1][0]
