@@ -36,7 +36,7 @@ from django.db.models import (
     When,
 )
 from django.db.models.functions import StrIndex, Substr
-from django.db.models.lookups import Exact, GreaterThan
+from django.db.models.lookups import Exact
 
 from django_outbox.encryption import conf, crypto, fingerprints
 from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
@@ -347,6 +347,7 @@ class FieldSource:
     def __init__(self, field: EncryptedField) -> None:
         self.field = field
         self.name = f"{field.model._meta.label_lower}.{field.name}"
+        self._stored = stored_text(field)
 
     def databases(self) -> Iterable[str]:
         """Where the model's table is."""
@@ -366,18 +367,20 @@ class FieldSource:
         keyless = kids.pop("", 0)
         return Census(dict(kids), dict(index_kids), keyless, untagged)
 
-    def _counted(self, using: str) -> Iterable[tuple[str, str, int]]:
+    def _counted(self, using: str) -> Iterator[tuple[str, str, int]]:
         """The ids of the keys and index keys that values name, and how many values do."""
-        if not allows_plaintext(self.field.seal_context):
-            rows = self._rows(using).annotate(
-                outbox_kid=_kid(self._stored), outbox_index_kid=_index_kid(self._stored)
-            )
-            counted = rows.values_list("outbox_kid", "outbox_index_kid").annotate(n=Count("pk"))
-            return list(counted.order_by())
-        return (
-            ("", "", 1) if self.field.is_clear(raw, using) else (*_kids_in(raw), 1)
-            for raw in self.stored(using)
-        )
+        __traceback_hide__ = True
+        rows = self._rows(using).order_by()
+        if allows_plaintext(self.field.seal_context):
+            for raw in self.stored(using):
+                yield ("", "", 1) if self.field.is_clear(raw, using) else (*_kids_in(raw), 1)
+        elif rows.exists():  # Far cheaper than compiling the grouped query.
+            groups = rows.annotate(
+                outbox_kid=_kid_and_dot(self._stored),
+                outbox_index_kid=_index_kid_and_colon(self._stored),
+            ).values_list("outbox_kid", "outbox_index_kid")
+            for kid, index_kid, count in groups.annotate(n=Count("pk")):
+                yield kid.removesuffix("."), index_kid.removesuffix(":"), count
 
     def remaining(self, task: Task) -> int:
         """Count the rows that are not under the primary key (and index key), or have a wrong tag."""
@@ -468,18 +471,12 @@ class FieldSource:
 
     def _is_current(self, task: Task) -> Q:
         """Whether a value names the keys that the task wants."""
-        begins = crypto.header(keyring().primary.kid)
-        current = Q(Exact(Substr(_token(self._stored), 1, len(begins)), Value(begins)))
+        current = _token_starts_with(self._stored, crypto.header(keyring().primary.kid))
         if not task.index:
             return current
         has_index = self.field.blind_index is not None
-        index_kid = keyring(INDEX).primary.kid if has_index else ""
-        return current & Q(Exact(_index_kid(self._stored), Value(index_kid)))
-
-    @property
-    def _stored(self) -> Any:
-        """The column's text, not opened."""
-        return stored_text(self.field)
+        wanted = f"{keyring(INDEX).primary.kid}:" if has_index else ""
+        return current & Q(Exact(_index_kid_and_colon(self._stored), Value(wanted)))
 
     # Writing.
 
@@ -544,6 +541,9 @@ def _batch(rows: Any, after: Any, limit: int) -> list[Any]:
 
 
 # How a stored text names its keys: ``[<index kid>:<32 hex>|]ob1.g.<kid>.…``.
+#
+# Django resolves and compiles a subexpression again wherever it occurs. Cutting off the separator after an id
+# would need a condition that repeats several, so that is left to Python.
 
 
 def _kids_in(raw: str) -> tuple[str, str]:
@@ -551,32 +551,24 @@ def _kids_in(raw: str) -> tuple[str, str]:
     return token.kid, (token.tag or "").partition(":")[0]
 
 
-def _head(stored: Any) -> Any:
-    return Substr(stored, 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
-
-
 def _bar(stored: Any) -> Any:
-    """Where the bar after a tag stands; 0 where there is none."""
-    return StrIndex(_head(stored), Value(crypto.AFTER_TAG))
+    """The position of the bar after a tag; 0 where there is none."""
+    head = Substr(stored, 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
+    return StrIndex(head, Value(crypto.AFTER_TAG))
 
 
-def _token(stored: Any) -> Any:
-    """The beginning of the token, its tag left out: enough to hold the key's id."""
-    return Substr(stored, _bar(stored) + Value(1), len(crypto.PREFIX) + KID_LENGTH + 1)
+def _token_starts_with(stored: Any, prefix: str) -> Q:
+    return Q(Exact(Substr(stored, _bar(stored) + 1, len(prefix)), Value(prefix)))
 
 
-def _kid(stored: Any) -> Any:
-    token = _token(stored)
-    rest = Substr(token, len(crypto.PREFIX) + 1)
-    dot = StrIndex(rest, Value("."))
-    is_token = Exact(Substr(token, 1, len(crypto.PREFIX)), Value(crypto.PREFIX))
-    return Case(
-        When(Q(is_token) & Q(GreaterThan(dot, Value(1))), then=Substr(rest, 1, dot - Value(1))),
-        default=Value(""),
-    )
+def _kid_and_dot(stored: Any) -> Any:
+    """``<kid>.``; empty for a text that is no token."""
+    rest = Substr(stored, _bar(stored) + (len(crypto.PREFIX) + 1), KID_LENGTH + 1)
+    kid = Substr(rest, 1, StrIndex(rest, Value(".")))
+    return Case(When(_token_starts_with(stored, crypto.PREFIX), then=kid), default=Value(""))
 
 
-def _index_kid(stored: Any) -> Any:
-    colon = StrIndex(_head(stored), Value(":"))
-    has_tag = Q(GreaterThan(_bar(stored), Value(1))) & Q(GreaterThan(colon, Value(1)))
-    return Case(When(has_tag, then=Substr(_head(stored), 1, colon - Value(1))), default=Value(""))
+def _index_kid_and_colon(stored: Any) -> Any:
+    """``<index kid>:``; empty for a text without a tag."""
+    tag = Substr(stored, 1, _bar(stored))
+    return Substr(stored, 1, StrIndex(tag, Value(":")))

@@ -101,6 +101,19 @@ def test_every_value_gets_the_primary_key_and_stays_what_it_was(rings: Any):
     assert rotation.reencrypt(source(), Task()).changed == 0
 
 
+def test_the_census_finds_the_longest_ids_and_takes_no_other_text_for_one(rings: Any):
+    kid, index_kid = "k" * 32, "i" * 32
+    rings(default=[entry(kid)], index=[entry(index_kid)])
+    assert source().census("default") == rotation.Census()
+    put_customers(2)
+    keyless = ["", "Dr. Şahin: 12", "ob1.g.", "ob1.g..x", f"ob1.g.{kid}k.x", ":|ob1."]
+    for text in [*keyless, "ob1.g.a.x:y"]:
+        put_stored(Customer.objects.create(tax_id=None, notes=""), "tax_id", text)
+    expected = rotation.Census({kid: 2, "a": 1}, {index_kid: 2}, len(keyless), untagged=1)
+    assert source().census("default") == expected
+    assert source().remaining(Task(index=True)) == len(keyless) + 1
+
+
 def test_new_tags_are_made_only_when_asked_for(rings: Any):
     put_customers(5)
     rings(default=[entry("b"), entry("a", "retired")], index=[entry("i2"), entry("i1", "retired")])
