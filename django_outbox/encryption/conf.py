@@ -39,6 +39,12 @@ DEFAULT, INDEX = "default", "index"
 RINGS = (DEFAULT, INDEX)
 _KEYS = ("KEYRINGS", "TOPIC_KEYS", "ON_ERROR", "ALLOW_PLAINTEXT")
 
+_rings: dict[str, Keyring] = {}
+_topic_keys: dict[str, tuple[Key, ...]] = {}
+_lock = threading.RLock()
+#: Called whenever other rings are in force; see ``fingerprints``.
+on_change: list[Callable[[], None]] = []
+
 
 @dataclass(frozen=True, slots=True)
 class EncryptionSettings:
@@ -73,7 +79,15 @@ def settings_problems() -> list[tuple[str, str]]:
 def keyring(name: str = DEFAULT) -> Keyring:
     """The ring in force, loaded at its first use. Raises ``KeyringError`` when it cannot be used."""
     ring = _rings.get(name)
-    return ring if ring is not None else _load(name)
+    if ring is not None:
+        return ring
+    # Under the lock, so that a service behind a provider is asked once, whatever the threads.
+    with _lock:
+        if name not in _rings:
+            ring = load_keyring(name)
+            refuse_shared_keys(ring, _rings.values())
+            _rings[name] = ring
+        return _rings[name]
 
 
 def keyring_if_configured() -> Keyring | None:
@@ -132,23 +146,6 @@ def reload_keyrings() -> None:
         _rings.update(fresh)
         _topic_keys.update(topics)
         _forget_keys()
-
-
-_rings: dict[str, Keyring] = {}
-_topic_keys: dict[str, tuple[Key, ...]] = {}
-_lock = threading.RLock()
-#: Called whenever other rings are in force; see ``fingerprints``.
-on_change: list[Callable[[], None]] = []
-
-
-def _load(name: str) -> Keyring:
-    # Under the lock, so that a service behind a provider is asked once, whatever the threads.
-    with _lock:
-        if name not in _rings:
-            ring = load_keyring(name)
-            refuse_shared_keys(ring, _rings.values())
-            _rings[name] = ring
-        return _rings[name]
 
 
 def _forget_keys() -> None:

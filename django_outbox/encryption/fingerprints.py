@@ -223,7 +223,13 @@ def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
             return  # An aborted transaction, or no database: what is sealed now is not written.
         if not is_missing_table(error):
             raise  # A lost connection or a deadlock: the caller knows what to do about those.
-        raise _missing_table(home, key, ring) from error
+        raise EncryptionError(
+            f"there is no table of key fingerprints on database {home!r}. Run migrate for"
+            " django_outbox_encryption first; a migration that seals values depends on its"
+            " 0001_initial.",
+            kid=key.kid,
+            place=ring.name,
+        ) from error
     if row is None:
         # Never used for writing here: nothing to compare with, and nothing to find.
         _absent[use] = now + _ABSENT_FOR
@@ -250,16 +256,6 @@ def _is_in_test_case(home: str) -> bool:
     """Whether this runs in Django's ``TestCase``, where verifying again would break ``assertNumQueries``."""
     blocks: list[Any] = connections[home].atomic_blocks
     return any(getattr(block, "_from_testcase", False) for block in blocks[:1])
-
-
-def _missing_table(home: str, key: Key, ring: Keyring) -> EncryptionError:
-    return EncryptionError(
-        f"there is no table of key fingerprints on database {home!r}. Run migrate for"
-        " django_outbox_encryption first; a migration that seals values depends on its"
-        " 0001_initial.",
-        kid=key.kid,
-        place=ring.name,
-    )
 
 
 def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:

@@ -6,8 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from django.db import router
-
 from django_outbox.encryption import conf, fingerprints, rotation
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keyrings import Keyring
@@ -68,12 +66,6 @@ def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> lis
     except EncryptionError:
         is_done = False  # One of the wrong keys was needed to tell.
     return current if is_done else found
-
-
-def record_export(topic: str, recipient: str, kid: str) -> None:
-    """Note that another service was given the topic's key."""
-    alias = router.db_for_write(ExportedKey)
-    ExportedKey.objects.using(alias).get_or_create(topic=topic, recipient=recipient, kid=kid)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ another state of affairs is another ring.
 from __future__ import annotations
 
 import base64
-import binascii
 import hmac
 import re
 import struct
@@ -283,7 +282,7 @@ def _base64(text: str) -> bytes | None:
     bare = text.rstrip("=").translate(_URL_ALPHABET)
     try:
         return base64.b64decode(bare + "=" * (-len(bare) % 4), validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError:
         return None
 
 

@@ -66,8 +66,9 @@ class EventType:
 
     @property
     def description(self) -> str:
-        """The first paragraph of the definition's docstring, for documents."""
-        return str(self.schema.get("description") or "") or _first_paragraph(self.definition)
+        """The schema's description, or else the first paragraph of the class's docstring."""
+        docstring = (self.definition.__doc__ or "").strip()
+        return str(self.schema.get("description") or docstring.partition("\n\n")[0])
 
 
 _registered: dict[tuple[str, int], EventType] = {}
@@ -185,10 +186,6 @@ def _check_pointer(fields: SensitiveFields, name: str, pointer: str) -> None:
             f"{name}={pointer!r} is marked {Mark.SENSITIVE}, but what orders messages travels"
             " readable. Use an id that says nothing about a person."
         )
-
-
-def _first_paragraph(definition: type[Any]) -> str:
-    return (definition.__doc__ or "").strip().split("\n\n", 1)[0]
 
 
 # Upcasters: a consumer written for a newer version takes older payloads, one version at a time.

@@ -308,23 +308,20 @@ class _PayloadPosition:
         return any(node.get("writeOnly") is True for node in self._nodes)
 
     @cached_property
-    def _names(self) -> frozenset[str]:
+    def names(self) -> frozenset[str]:
+        """The members that the schema names."""
         return frozenset(name for node in self._nodes for name in node.get("properties", ()))
 
     @cached_property
     def _leading(self) -> int:
         return max((len(node.get("prefixItems", ())) for node in self._nodes), default=0)
 
-    def is_named(self, name: str) -> bool:
-        """Whether the schema names this member."""
-        return name in self._names
-
     def member(self, name: str) -> _PayloadPosition:
         """The position of the member of this name."""
         found = self._members.get(name)
         if found is None:
             found = self._fields.position(self.describing_member(name))
-            if name in self._names:
+            if name in self.names:
                 self._members[name] = found
         return found
 
@@ -358,7 +355,7 @@ class _PayloadPosition:
 
     def below(self) -> Iterator[tuple[str, _PayloadPosition]]:
         """The positions one step further down, each with that step as errors show it."""
-        yield from ((escape_step(name), self.member(name)) for name in self._names)
+        yield from ((escape_step(name), self.member(name)) for name in self.names)
         yield from ((str(index), self.item(index)) for index in range(self._leading + 1))
         patterns = _subschemas_of_all(self._nodes, ("patternProperties",))
         yield from (("*", self._fields.position([below])) for below in patterns)
@@ -383,7 +380,7 @@ def _walk(
             found = position.member(name)
             if mark in found.marks_below:
                 step = f"/{escape_step(name)}"
-                seen = shown + (step if position.is_named(name) else "/*")
+                seen = shown + (step if name in position.names else "/*")
                 if mark in found.marks:
                     yield Member(pointer + step, value, name, seen, found.is_secret)
                 else:

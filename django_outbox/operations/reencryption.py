@@ -87,8 +87,7 @@ class PayloadSource:
         """Seal the next batch anew."""
         batch = _batch(task.using, _PENDING_OR_DEAD, after or 0, task.limit)
         outdated = [row.pk for row in batch if not _is_current(row, task)]
-        changed, failures = 0, list[FailedRow]()
-        raced = 0
+        changed, raced, failures = 0, 0, list[FailedRow]()
         if outdated and task.dry_run:
             changed = len(outdated)
         elif outdated:

@@ -15,9 +15,10 @@ from django.db import close_old_connections
 
 from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.key_report import key_report, record_export
+from django_outbox.encryption.key_report import key_report
 from django_outbox.encryption.keyrings import KEY_BYTES, Key, KeyState, entry_of
 from django_outbox.encryption.management import database_errors_in_words
+from django_outbox.encryption.models import ExportedKey
 
 
 class Command(BaseCommand):
@@ -86,7 +87,7 @@ class Command(BaseCommand):
         """Print the topic's key, and note who gets it."""
         jwk = jwe.exported_jwk(conf.keyring(), topic, kid)
         if recipient:
-            record_export(topic, recipient, jwk["kid"])
+            ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
         self.stdout.write(json.dumps(jwk))
 
     def status(self, *, as_json: bool) -> None:
