@@ -54,7 +54,7 @@ class BlindIndexField(models.GeneratedField):
         if not kwargs.get("unique"):
             kwargs.setdefault("db_index", True)
         super().__init__(
-            expression=_beginning_of(source),
+            expression=_tag_expression(source),
             output_field=models.CharField(max_length=crypto.TAG_LENGTH),
             db_persist=True,
             serialize=False,
@@ -159,7 +159,7 @@ class _StrIndex(StrIndex):
     arg_joiner = ","
 
 
-def _beginning_of(source: str) -> Case:
+def _tag_expression(source: str) -> Case:
     """The tag in a stored value; NULL for a value without one (NULL, clear, not yet indexed)."""
     head = _Substr(F(source), 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
     bar = _StrIndex(head, Value(crypto.AFTER_TAG))
@@ -304,7 +304,7 @@ class Unsaved:
         self.instance = instance
 
 
-def database_cannot_tell(field: Any) -> bool:
+def index_may_miss_duplicates(field: Any) -> bool:
     """Whether the values of an encrypted field must be unique, and its unique index could miss equal ones."""
     if not any(True for _ in _uniqueness_of(field)):
         return False
@@ -334,7 +334,7 @@ def is_taken(field: Any, value: Any, instance: models.Model, using: str | None =
         rows = model._base_manager.using(alias).filter(condition, **{field.name: value}, **beside)
         if pk is not None:
             rows = rows.exclude(pk=pk)
-        if rows.exists() and _holds(condition, instance, model, alias):
+        if rows.exists() and _meets_condition(condition, instance, model, alias):
             return True
     return False
 
@@ -353,7 +353,9 @@ def _uniqueness_of(field: Any) -> Iterator[tuple[list[Any], Q]]:
             yield others, constraint.condition or Q()
 
 
-def _holds(condition: Q, instance: models.Model, model: type[models.Model], using: str) -> bool:
+def _meets_condition(
+    condition: Q, instance: models.Model, model: type[models.Model], using: str
+) -> bool:
     """Whether the constraint's condition is true of the instance as it is now."""
     __traceback_hide__ = True
     if not condition:

@@ -224,7 +224,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
             ]
             for column in model._meta.local_fields:
                 if isinstance(column, EncryptedField):
-                    found += [*_check_field(column), *_check_database(column)]
+                    found += [*_check_field(column), *_check_mongodb(column)]
                 elif isinstance(column, BlindIndexField):
                     found += _check_index(column)
                 elif _holds_encrypted(column):
@@ -234,7 +234,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                     )
                     hint = "Use an EncryptedJSONField, which holds lists too."
                     found.append(_message("E029", text, hint, column))
-            found += _check_text(model)
+            found += _check_str(model)
     return [*found, *_check_contexts()]
 
 
@@ -302,7 +302,7 @@ def _check_field(field: EncryptedField) -> Iterator[CheckMessage]:
         yield _message("E021", text, "Use default=…, which Python seals.", field)
 
 
-def _check_database(field: EncryptedField) -> Iterator[CheckMessage]:
+def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
     """What cannot be done on MongoDB."""
     label = label_of(field)
     # Where nobody has imported the backend's models, no model is one of them.
@@ -358,7 +358,7 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
         yield _message("E026", text, f"There are: {', '.join(normalisers.NAMES)}.", index)
 
 
-def _check_text(model: type[Model]) -> Iterator[CheckMessage]:
+def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
     # The names that the function's own code uses: calling it could do anything.
     names = getattr(getattr(model.__str__, "__code__", None), "co_names", ())
     if "get_username" in names:  # the __str__ of Django's user models
@@ -426,7 +426,7 @@ def check_stored(
             children = {node: applied.graph.node_map[node].children for node in done}
             last = [node for node in done if not any(c.key in done for c in children[node])]
             state = applied.project_state(last) if last else None
-            sealed_for |= _recorded_contexts(partial(_field_given_up, state, planned))
+            sealed_for |= _recorded_contexts(partial(_field_before_move, state, planned))
             for field in fields:
                 source = FieldSource(field)
                 with suppress(DatabaseError, EncryptionError), transaction.atomic(using=alias):
@@ -460,7 +460,7 @@ def _field_in(state: Any, field: Any) -> Any:
     return None if model is None else model.fields.get(field.name)
 
 
-def _field_given_up(applied: Any, planned: Any, field: Any) -> Any:
+def _field_before_move(applied: Any, planned: Any, field: Any) -> Any:
     """The field of a model that pending migrations move out of another app: its table may not be renamed yet."""
     if applied is None or _field_in(applied, field) is not None:
         return None

@@ -50,11 +50,11 @@ _BETWEEN_NAMES = frozenset(
 
 def install() -> None:
     """Mask values in database errors and in Django's log of statements, on every connection to come."""
-    connection_created.connect(_watch, dispatch_uid="django_outbox.encryption.debug")
+    connection_created.connect(_wrap_execute, dispatch_uid="django_outbox.encryption.debug")
     logging.getLogger("django.db.backends").addFilter(_mask_statement)
 
 
-def _watch(connection: Any, **_: Any) -> None:
+def _wrap_execute(connection: Any, **_: Any) -> None:
     if _execute_with_masked_errors not in connection.execute_wrappers:
         # The first is the outermost, and stays where execute_wrapper() takes back the last.
         connection.execute_wrappers.insert(0, _execute_with_masked_errors)
@@ -68,7 +68,7 @@ def _execute_with_masked_errors(
         return execute(sql, params, many, context)
     except DatabaseError as error:
         if _is_personal(str(sql)):
-            words = re.findall(r"\w+", _without_texts(str(sql), context["connection"]))
+            words = re.findall(r"\w+", _mask_literals(str(sql), context["connection"]))
             _mask_error(error, {word.lower() for word in words})
         raise
 
@@ -85,7 +85,7 @@ def _personal_tables() -> frozenset[str]:
     return frozenset(model._meta.db_table for model in ours | sealed)
 
 
-def _without_texts(sql: str, connection: Any) -> str:
+def _mask_literals(sql: str, connection: Any) -> str:
     literal = _LITERAL_OF_MYSQL if connection.vendor == "mysql" else _LITERAL
     return literal.sub(f"'{MASK}'", sql)
 
@@ -93,34 +93,35 @@ def _without_texts(sql: str, connection: Any) -> str:
 def _mask_error(error: BaseException | None, names: set[str]) -> None:
     """Mask the error's text, and that of the driver's error below it. Numbers and states stay.
 
-    ``names``: what the statement itself says, in small letters.
+    ``names``: the words of the statement, in lower case.
     """
     while error is not None:
         is_integrity = any(kind.__name__ == "IntegrityError" for kind in type(error).__mro__)
         error.args = tuple(
-            _masked_text(said, names, is_integrity=is_integrity) if isinstance(said, str) else said
-            for said in error.args
+            _masked_text(message, names, is_integrity=is_integrity)
+            if isinstance(message, str)
+            else message
+            for message in error.args
         )
         error = error.__cause__
 
 
 def _masked_text(text: str, names: set[str], *, is_integrity: bool) -> str:
     """The text of a database's error. Of what it quotes, only words of the statement itself stay."""
-    said, *sections = _SECTION.split(text)
-    if (
-        is_integrity
-    ):  # These quote names alone, but for the row's own values in MySQL's "Duplicate entry".
-        said = re.sub(r"entry '.*' for key", f"entry '{MASK}' for key", said, flags=re.DOTALL)
+    message, *sections = _SECTION.split(text)
+    if is_integrity:
+        # These quote names alone, but for the row's own values in MySQL's "Duplicate entry".
+        message = re.sub(r"entry '.*' for key", f"entry '{MASK}' for key", message, flags=re.DOTALL)
     else:
-        said = _QUOTED.sub(lambda quoted: _masked_words(quoted[0], names), said)
+        message = _QUOTED.sub(lambda quoted: _masked_words(quoted[0], names), message)
     for name, section in zip(sections[::2], sections[1::2], strict=True):
         if name == "HINT":
-            said += f"{name}: {section}"
+            message += f"{name}: {section}"
         elif name == "DETAIL" and is_integrity:
-            said += f"{name}: " + re.sub(
+            message += f"{name}: " + re.sub(
                 r"(=|contains )\(.*\)", rf"\1({MASK})", section, flags=re.S
             )
-    return said.rstrip()
+    return message.rstrip()
 
 
 def _masked_words(quoted: str, names: set[str]) -> str:
@@ -144,7 +145,7 @@ def _mask_statement(record: logging.LogRecord) -> bool:
     is_personal = sql == "None" or _is_personal(sql)
     if isinstance(record.args, tuple) and len(record.args) == 4 and is_personal:
         duration, _, params, alias = record.args
-        sql = _NUMBER.sub(MASK, _without_texts(sql, connections[str(alias)]))
+        sql = _NUMBER.sub(MASK, _mask_literals(sql, connections[str(alias)]))
         given = params and MASK
         record.args = (duration, sql, given, alias)
         record.sql, record.params = sql, given

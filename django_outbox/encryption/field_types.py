@@ -27,7 +27,7 @@ from django_outbox.encryption.fields import EncryptedField
 # Django's fields are generic in the type stubs only, hence the ignored type-arg below.
 
 
-def _wrong(field: EncryptedField, expected: str, value: object) -> TypeError:
+def _type_error(field: EncryptedField, expected: str, value: object) -> TypeError:
     return TypeError(f"{field.seal_context}: expected {expected}, got {type(value).__name__}.")
 
 
@@ -39,7 +39,7 @@ class _Textual(EncryptedField):
         if isinstance(value, Promise):
             value = str(value)
         if not isinstance(value, str):
-            raise _wrong(self, "text", value)
+            raise _type_error(self, "text", value)
         return value  # str() of an enum's member would be its name.
 
     def from_plaintext(self, plaintext: bytes) -> str:
@@ -87,9 +87,9 @@ class EncryptedIntegerField(EncryptedField, models.IntegerField):  # type: ignor
         try:
             number = int(value)
         except (TypeError, ValueError, OverflowError):
-            raise _wrong(self, "a whole number", value) from None
+            raise _type_error(self, "a whole number", value) from None
         if not isinstance(value, str) and number != value:
-            raise _wrong(self, "a whole number", value)
+            raise _type_error(self, "a whole number", value)
         return str(number)
 
     def from_plaintext(self, plaintext: bytes) -> int:
@@ -108,7 +108,7 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):  # type: ignor
         try:
             number = super().to_python(value)
         except ValidationError:
-            raise _wrong(self, "a decimal number", value) from None
+            raise _type_error(self, "a decimal number", value) from None
         try:
             with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
                 text = format_number(number, self.max_digits, self.decimal_places)
@@ -146,7 +146,7 @@ class EncryptedBooleanField(EncryptedField, models.BooleanField):  # type: ignor
         except ValidationError:
             truth = None
         if truth is None:  # Django's field reads an empty string as None where it may be NULL.
-            raise _wrong(self, "True or False", value)
+            raise _type_error(self, "True or False", value)
         return "1" if truth else "0"
 
     def from_plaintext(self, plaintext: bytes) -> bool:
@@ -174,7 +174,7 @@ class EncryptedDateField(EncryptedField, models.DateField):  # type: ignore[type
         try:
             day: date = super().to_python(value)
         except (ValidationError, TypeError):
-            raise _wrong(self, "a date", value) from None
+            raise _type_error(self, "a date", value) from None
         return day.isoformat()
 
     def from_plaintext(self, plaintext: bytes) -> date:
@@ -199,7 +199,7 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):  # type: ign
         try:
             moment: datetime = models.DateTimeField.to_python(self, value)
         except (ValidationError, TypeError):
-            raise _wrong(self, "a date and time", value) from None
+            raise _type_error(self, "a date and time", value) from None
         if timezone.is_naive(moment) and settings.USE_TZ:
             warnings.warn(
                 f"{self.seal_context} received a naive datetime while time zone support is active.",
@@ -211,16 +211,16 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):  # type: ign
 
     def from_plaintext(self, plaintext: bytes) -> datetime:
         """The moment, aware or naive as ``USE_TZ`` asks for."""
-        return self._as_the_project_has_it(
+        return self._match_use_tz(
             datetime.fromisoformat(plaintext.decode()), timezone.get_default_timezone()
         )
 
     def from_clear(self, text: str) -> Any:
         """A timestamp column turned into text: Django stores UTC where it stores no offset."""
-        return self._as_the_project_has_it(super().from_clear(text), UTC)
+        return self._match_use_tz(super().from_clear(text), UTC)
 
     @staticmethod
-    def _as_the_project_has_it(moment: datetime, zone_of_naive: Any) -> datetime:
+    def _match_use_tz(moment: datetime, zone_of_naive: Any) -> datetime:
         if settings.USE_TZ and timezone.is_naive(moment):
             return timezone.make_aware(moment, zone_of_naive)
         if not settings.USE_TZ and timezone.is_aware(moment):
@@ -278,12 +278,11 @@ class EncryptedBinaryField(EncryptedField):
 
     def to_plaintext(self, value: Any) -> bytes:
         """The bytes themselves."""
-        if (
-            isinstance(value, str) and not value
-        ):  # what Django gives a text column without a default
+        # Django's value for a text column without a default.
+        if isinstance(value, str) and not value:
             return b""
         if not isinstance(value, bytes | bytearray | memoryview):
-            raise _wrong(self, "bytes", value)
+            raise _type_error(self, "bytes", value)
         return bytes(value)
 
     def from_plaintext(self, plaintext: bytes) -> bytes:

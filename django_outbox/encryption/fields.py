@@ -26,7 +26,7 @@ from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import (
     BlindIndexField,
     Unsaved,
-    database_cannot_tell,
+    index_may_miss_duplicates,
     is_taken,
     lookup_for,
     refuse_taken,
@@ -192,7 +192,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
             value is None
             or isinstance(value, StoredValue)
             or hasattr(value, "resolve_expression")
-            or not database_cannot_tell(self)
+            or not index_may_miss_duplicates(self)
         ):
             return value
         return Unsaved(value, model_instance)
@@ -272,7 +272,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
                 else str(value)
             )
         if carries_stored():
-            return self._carried(value)
+            return self._unopened(value)
         # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
         ring = keyring()
         try:
@@ -286,7 +286,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
             reason = f"the value opens, but is none of {type(self).__name__}."
             return self._unreadable(value, DecryptionFailed(reason), connection)
 
-    def _carried(self, raw: str) -> Any:
+    def _unopened(self, raw: str) -> Any:
         """The stored text, unopened; a clear one as its value, since no dump tells how a database spelt it."""
         __traceback_hide__ = True
         if allows_plaintext(self.seal_context) and not crypto.is_well_formed(raw):

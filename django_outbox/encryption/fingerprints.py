@@ -40,7 +40,7 @@ _verified: dict[_Use, float] = {}
 _uncommitted: set[_Use] = set()
 #: The list of commit hooks with which each of them was last seen. Django makes another one at every
 #: rollback, to a savepoint too: while it is the same, the row is still there.
-_seen_with: dict[_Use, list[Any]] = {}
+_commit_hooks: dict[_Use, list[Any]] = {}
 #: Keys that had no fingerprint at a search, and when to check again (monotonic seconds).
 _absent: dict[_Use, float] = {}
 _ABSENT_FOR = 60.0
@@ -50,7 +50,7 @@ _DENIED = "42501"
 
 def _forget() -> None:
     _verified.clear()
-    _seen_with.clear()
+    _commit_hooks.clear()
     _absent.clear()
 
 
@@ -201,7 +201,7 @@ def record_after_migrate(*, using: str, **kwargs: Any) -> None:
 def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
     home = _fingerprints_alias(using)
     use = (using, ring.name, key.kid, key.fingerprint)
-    if _seen_with.get(use) is connections[home].run_on_commit:
+    if _commit_hooks.get(use) is connections[home].run_on_commit:
         return
     now = time.monotonic()
     was_verified = use in _verified
@@ -248,7 +248,7 @@ def _remember(use: _Use, home: str, now: float) -> None:
         return
     # A rollback would take the row away again, so only a commit makes it known. Outside of a
     # transaction that is at once.
-    _seen_with[use] = connections[home].run_on_commit
+    _commit_hooks[use] = connections[home].run_on_commit
     transaction.on_commit(partial(_committed, use), using=home)
 
 
@@ -285,7 +285,7 @@ def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:
 
 def _committed(use: _Use) -> None:
     _uncommitted.discard(use)
-    _seen_with.pop(use, None)
+    _commit_hooks.pop(use, None)
     _verified[use] = time.monotonic() + KNOWN_FOR
 
 

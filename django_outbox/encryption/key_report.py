@@ -49,7 +49,7 @@ def unreadable(
 
 
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:
-    """The same for a source that is yet to be counted, without the values that need no key any more.
+    """Count a source's unreadable values, without those that need no key any more.
 
     Those are the ones that ``outbox_reencrypt`` leaves alone, published messages say. Counting reads every
     value, so it is done only where a key that was recorded there is missing.

@@ -1,8 +1,7 @@
 """Keys with ids and states, and the rings that hold them. No Django, no I/O.
 
 Of a ring one key is *primary* (it seals, or tags); the others are *retired* (still open and search),
-*disabled* (present, refused) or *destroyed* (only a fingerprint is left). A ring never changes:
-another state of affairs is another ring.
+*disabled* (present, refused) or *destroyed* (only a fingerprint is left). A ring is immutable.
 """
 
 from __future__ import annotations

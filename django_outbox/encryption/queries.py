@@ -26,7 +26,7 @@ from django.db.models.sql.subqueries import UpdateQuery
 #: Expressions that return one of their arguments unchanged.
 _CHOOSING = (Case, Coalesce)
 #: Expressions that pass their argument on without comparing it.
-_HANDING_ON = (ExpressionWrapper, Ref, Subquery, When)
+_PASS_THROUGH = (ExpressionWrapper, Ref, Subquery, When)
 
 
 class EncryptedCol(Col):
@@ -52,7 +52,7 @@ def refuse_comparisons(compiler: Any) -> None:
     if query.distinct:
         _refuse_distinct(query)
     if isinstance(query.group_by, tuple):
-        for label in _without_their_row(query, query.group_by):
+        for label in _selected_without_pk(query, query.group_by):
             raise FieldError(
                 f"{label} is encrypted, so grouping by it makes a group of each row."
                 " Group by its BlindIndexField, or by the key of its row too."
@@ -117,7 +117,7 @@ def _refuse_distinct(query: Query) -> None:
     if query.default_cols:  # They hold the row's key.
         selected = [key.get_col(query.base_table) for key in query.get_meta().pk_fields]
     labels = [label_of(f) for name in query.distinct_fields for f in _named_fields(query, name)]
-    labels += _without_their_row(query, [*selected, *query.annotation_select.values()])
+    labels += _selected_without_pk(query, [*selected, *query.annotation_select.values()])
     for label in labels:
         raise FieldError(
             f"{label} is encrypted, so distinct() finds no two equal values. Use its BlindIndexField."
@@ -142,7 +142,7 @@ def _named_fields(query: Query, item: Any) -> Iterator[Any]:
                 yield field
 
 
-def _without_their_row(query: Query, expressions: Iterable[Any]) -> Iterator[str]:
+def _selected_without_pk(query: Query, expressions: Iterable[Any]) -> Iterator[str]:
     """The labels of stored values that are selected without the primary key of their row.
 
     Beside that key, or a foreign key to it, whole rows are compared, which is right.
@@ -230,7 +230,7 @@ def _may_hold(expression: Any, field: Any) -> bool:
         # Counting values that are not NULL is right.
         return not getattr(expression, "distinct", False)
     # IS NULL, and what asks the blind index in place of the column.
-    asks_nothing = isinstance(expression, (*_HANDING_ON, IsNull))
+    asks_nothing = isinstance(expression, (*_PASS_THROUGH, IsNull))
     return asks_nothing or getattr(expression, "asks_blind_index", False)
 
 

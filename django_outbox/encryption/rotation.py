@@ -1,8 +1,8 @@
 """Key rotation: re-encrypt stored values while the system runs, and destroy unused keys.
 
 A source is whatever holds sealed values: a column of a model, or what another app registers. One pass walks
-it in batches by primary key and writes only where the stored text is still the one that was read. What is
-done needs no note of it: it is seen from the stored text, so a run that was killed goes on where it was. A
+it in batches by primary key and writes only where the stored text is still the one that was read. Progress
+is not recorded: the stored text names its key, so a run that was killed resumes where it stopped. A
 run is done when a count finds nothing left, not when it reached the end.
 """
 
@@ -132,7 +132,7 @@ class Source(Protocol):
         ...
 
     def step(self, task: Task, after: Any) -> Step:
-        """Seal the next batch above ``after`` anew (None: from the start)."""
+        """Re-encrypt the next batch above ``after`` (None: from the start)."""
         ...
 
 
@@ -217,11 +217,10 @@ def _identity(alias: str) -> tuple[str, ...]:
     return tuple(str(settings[key]) for key in ("ENGINE", "HOST", "PORT", "NAME"))
 
 
-# Seal values anew.
+# Re-encrypt a source.
 
-#: A pass that neither changed a row nor met a writer will not do better the next time; even under
-#: constant writes there is an end.
-_MOST_PASSES = 10
+#: Ends a run that concurrent writes would keep going.
+_MAX_PASSES = 10
 
 
 @dataclass(slots=True)
@@ -239,7 +238,7 @@ def reencrypt(
 ) -> Result:
     """Re-encrypt every value of the source under the primary key. ``report`` is called after each batch."""
     result = Result()
-    for _ in range(1 if task.dry_run else _MOST_PASSES):
+    for _ in range(1 if task.dry_run else _MAX_PASSES):
         moved = 0
         result.failures.clear()
         for step in _steps(source, task):
@@ -358,7 +357,7 @@ class FieldSource:
         kids: Counter[str] = Counter()
         index_kids: Counter[str] = Counter()
         untagged = 0
-        for kid, index_kid, count in self._counted(using):
+        for kid, index_kid, count in self._count_by_kids(using):
             kids[kid] += count
             if index_kid:
                 index_kids[index_kid] += count
@@ -367,7 +366,7 @@ class FieldSource:
         keyless = kids.pop("", 0)
         return Census(dict(kids), dict(index_kids), keyless, untagged)
 
-    def _counted(self, using: str) -> Iterator[tuple[str, str, int]]:
+    def _count_by_kids(self, using: str) -> Iterator[tuple[str, str, int]]:
         """The ids of the keys and index keys that values name, and how many values do."""
         __traceback_hide__ = True
         rows = self._rows(using).order_by()
@@ -384,39 +383,39 @@ class FieldSource:
 
     def remaining(self, task: Task) -> int:
         """Count the rows that are not under the primary key (and index key), or have a wrong tag."""
-        left: int = self._rows(task.using).exclude(self._is_current(task)).count()
+        left: int = self._rows(task.using).exclude(self._names_primary_keys(task)).count()
         if left or not self._has_to_open(task):
             return left
-        return sum(not self._is_as_it_looks(raw, task) for raw in self.stored(task.using))
+        return sum(not self._is_current_when_opened(raw, task) for raw in self.stored(task.using))
 
     def step(self, task: Task, after: Any) -> Step:
-        """Seal the next batch anew."""
+        """Re-encrypt the next batch."""
         __traceback_hide__ = True
         rows = self._rows(task.using)
         if not self._has_to_open(task):
-            rows = rows.exclude(self._is_current(task))
-        current = ExpressionWrapper(self._is_current(task), output_field=BooleanField())
+            rows = rows.exclude(self._names_primary_keys(task))
+        current = ExpressionWrapper(self._names_primary_keys(task), output_field=BooleanField())
         batch = _batch(rows.values_list("pk", self._stored, current), after, task.limit)
         changes: list[Change] = []
         failures: list[FailedRow] = []
         for pk, raw, is_current in batch:
-            if is_current and self._is_as_it_looks(raw, task):
+            if is_current and self._is_current_when_opened(raw, task):
                 continue
             try:
-                anew = StoredValue(self._sealed_anew(raw, task), self.field.seal_context)
-                changes.append(Change(pk, (anew,), old=raw))
+                value = StoredValue(self._reencrypted(raw, task), self.field.seal_context)
+                changes.append(Change(pk, (value,), old=raw))
             except EncryptionError as error:
                 failures.append(FailedRow(pk, str(error)))
             except (ValidationError, ValueError, TypeError):
                 failures.append(FailedRow(pk, "a clear value that is none of the field's type."))
         changed, raced = len(changes), 0
         if not task.dry_run:
-            # On MongoDB a value that is refused would not take those before it back.
+            # On MongoDB a refused value would not roll back the rest of its batch.
             one_by_one = connections[task.using].vendor == "mongodb"
             for together in [[each] for each in changes] if one_by_one else [changes]:
-                overtaken, refused = self._write(together, task.using)
-                raced += overtaken
-                changed -= overtaken + len(refused)
+                conflicts, refused = self._write(together, task.using)
+                raced += conflicts
+                changed -= conflicts + len(refused)
                 failures += refused
         end = batch[-1][0] if len(batch) == task.limit else None
         return Step(end, changed, raced, tuple(failures))
@@ -427,7 +426,7 @@ class FieldSource:
         """The stored texts, unopened: all, or those of the table's first and last rows."""
         if sample:
             rows = self.field.model._base_manager.using(using).values_list("pk", self._stored)
-            # Not without NULL: in a column with few values the database would look for them for long.
+            # NULL is skipped here: filtering a sparse column would make the database scan the table.
             ends = chain(rows.order_by("pk")[:_SAMPLE], rows.order_by("-pk")[:_SAMPLE])
             yield from (raw for _, raw in ends if raw is not None)
             return
@@ -460,7 +459,7 @@ class FieldSource:
         makes_tags = task.index and self.field.blind_index is not None
         return makes_tags or allows_plaintext(self.field.seal_context)
 
-    def _is_as_it_looks(self, raw: str, task: Task) -> bool:
+    def _is_current_when_opened(self, raw: str, task: Task) -> bool:
         if self.field.is_clear(raw, task.using):
             return False
         return not (task.index and self.has_wrong_tag(raw, task.using))
@@ -469,7 +468,7 @@ class FieldSource:
         rows = self.field.model._base_manager.using(using)
         return rows.exclude(**{f"{self.field.name}__isnull": True})
 
-    def _is_current(self, task: Task) -> Q:
+    def _names_primary_keys(self, task: Task) -> Q:
         """Whether a value names the keys that the task wants."""
         current = _token_starts_with(self._stored, crypto.header(keyring().primary.kid))
         if not task.index:
@@ -480,7 +479,7 @@ class FieldSource:
 
     # Writing.
 
-    def _sealed_anew(self, raw: str, task: Task) -> str:
+    def _reencrypted(self, raw: str, task: Task) -> str:
         __traceback_hide__ = True
         field, context = self.field, self.field.seal_context
         tag: str | None

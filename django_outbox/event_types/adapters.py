@@ -25,7 +25,7 @@ from django_outbox.event_types.schemas import Schema, escape_step
 from django_outbox.event_types.sensitive_fields import Mark, mark_meant_by
 
 #: Put into the schema of a pydantic secret, and taken out again.
-_TRACE = "x-django-outbox-secret"
+_MARKER = "x-django-outbox-secret"
 
 _IsProtected = Callable[[str], bool]
 """Whether the member at a JSON pointer travels sealed, or not at all."""
@@ -105,7 +105,7 @@ def _read(definition: Any) -> tuple[_Library, Schema]:
         try:
             schema = library.schema(definition)
             if library.name == "pydantic" or hasattr(definition, "__pydantic_fields__"):
-                _refuse_one_way(definition)
+                _check_round_trip(definition)
             _refuse_lost_marks(definition, library)
         except ValueError as error:
             reasons.append(str(error))
@@ -161,7 +161,7 @@ class _Msgspec:
             name = type(found).__name__
             if name == "BytesType" and hasattr(kind, "__pydantic_fields__"):
                 raise TypeError("pydantic, which reads the class, takes its base64 for text")
-            if name == "DictType" and type(found.key_type).__name__ not in _MSGSPECS_NAMES:
+            if name == "DictType" and type(found.key_type).__name__ not in _MSGSPEC_KEY_TYPES:
                 unfit = type(found.key_type).__name__.removesuffix("Type")
                 raise TypeError(f"the name of a member cannot be of type {unfit}")
             if name == "EnumType" and issubclass(found.cls, enum.Flag):
@@ -182,7 +182,7 @@ class _Msgspec:
 
 
 #: What msgspec writes as the name of a member.
-_MSGSPECS_NAMES = frozenset(
+_MSGSPEC_KEY_TYPES = frozenset(
     {
         *("AnyType", "StrType", "IntType", "FloatType", "DecimalType", "BytesType", "UUIDType"),
         *("DateTimeType", "DateType", "TimeType", "TimeDeltaType", "EnumType", "LiteralType"),
@@ -230,12 +230,14 @@ class _Pydantic:
         __traceback_hide__ = True
         kind = type(payload)
         config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
-        return _Revealing(is_protected, config.get("ser_json_bytes", "utf8")).written(payload, "")
+        return _SecretWriter(is_protected, config.get("ser_json_bytes", "utf8")).written(
+            payload, ""
+        )
 
 
 @cache
 def _secret_finder() -> type[Any]:
-    """Pydantic's maker of schemas, which leaves a trace where it meets ``SecretStr`` and its like.
+    """Pydantic's schema generator, which puts a marker on ``SecretStr`` and its like.
 
     They are known by how they write themselves. Where a serializer of the project's stands in that
     place, the project has said what is written.
@@ -252,7 +254,7 @@ def _secret_finder() -> type[Any]:
     class SecretFinder(GenerateJsonSchema):
         def generate_inner(self, schema: Any) -> Any:
             made = super().generate_inner(schema)
-            return {**made, _TRACE: True} if writer(schema) in writers else made
+            return {**made, _MARKER: True} if writer(schema) in writers else made
 
         def enum_schema(self, schema: Any) -> Any:
             """A flag may be several of its members at once."""
@@ -277,7 +279,7 @@ def _mark_secrets(schema: Any, pointer: str) -> None:
         for index, below in enumerate(schema):
             _mark_secrets(below, f"{pointer}/{index}")
     elif isinstance(schema, dict):
-        if schema.pop(_TRACE, False) and schema.get(Mark.FORBIDDEN) is not True:
+        if schema.pop(_MARKER, False) and schema.get(Mark.FORBIDDEN) is not True:
             marked = schema.get(Mark.SENSITIVE)
             if marked is False:
                 raise ValueError(
@@ -290,7 +292,7 @@ def _mark_secrets(schema: Any, pointer: str) -> None:
             _mark_secrets(below, f"{pointer}/{escape_step(key)}")
 
 
-class _Revealing:
+class _SecretWriter:
     """Writes a value as pydantic does, but for its secrets."""
 
     def __init__(self, is_protected: _IsProtected, bytes_as: Any) -> None:
@@ -384,7 +386,7 @@ def _type_adapter(kind: Any) -> Any:
 #: Nodes of its core schemas in which a function of the project's says what is read.
 _READ_BY_FUNCTION = frozenset({"function-before", "function-plain", "function-wrap"})
 #: Nodes whose values are no text, and so no name of a member.
-_NO_NAMES = frozenset(
+_NOT_KEY_TYPES = frozenset(
     {
         *("call", "dataclass", "dict", "frozenset", "list", "model", "named-tuple", "none", "set"),
         *("tuple", "typed-dict"),
@@ -392,7 +394,7 @@ _NO_NAMES = frozenset(
 )
 
 
-def _refuse_one_way(definition: Any) -> None:
+def _check_round_trip(definition: Any) -> None:
     """Raise for the first member whose values do not come back. Of enums and literals each value is tried."""
     definitions: dict[str, Any] = {}
     seen: set[tuple[str, bool]] = set()
@@ -409,7 +411,7 @@ def _refuse_one_way(definition: Any) -> None:
         elif not isinstance(kind, str):
             for key, below in node.items():
                 refuse(below, f"{member}.{key}")
-        elif is_name and kind in _NO_NAMES:
+        elif is_name and kind in _NOT_KEY_TYPES:
             raise ValueError(f"{member}: a {kind} cannot be the name of a member.")
         elif kind in ("enum", "literal"):
             for value in _lost_values(node, is_name=is_name):

@@ -44,9 +44,10 @@ _ANY_SEALED = wrap("x.x.x.x.x")
 def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     """The message with its payload checked, opened and brought to the newest registered version.
 
-    A topic without event types comes back as it is, but for what another service has sealed. Raises ``UnknownSchemaVersion``,
-    ``InvalidReceivedPayload`` or ``MalformedMessage`` for a message that no retry can mend, and
-    ``UnknownKey`` or ``KeyDisabled`` where a key of this service's own is missing that may come.
+    A topic without event types comes back as it is, but for what another service has sealed.
+
+    Raises ``UnknownSchemaVersion``, ``InvalidReceivedPayload`` or ``MalformedMessage`` for a message that no
+    retry can mend, and ``UnknownKey`` or ``KeyDisabled`` where a key of this service is missing.
     """
     __traceback_hide__ = True
     newest = latest_version(message.topic)

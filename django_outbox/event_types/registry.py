@@ -23,7 +23,7 @@ SEALED_MEMBER: Schema = {
     "required": ["$jwe"],
     "additionalProperties": False,
 }
-#: What versions without an understanding of pydantic's secrets stored for one.
+#: What a stored message may hold in place of a sealed pydantic secret: its mask, or nothing.
 UNSEALED_SECRETS = ("**********", "", None)
 _SEALED_SECRET: Schema = {"anyOf": [SEALED_MEMBER, {"enum": list(UNSEALED_SECRETS)}]}
 

@@ -110,7 +110,7 @@ class SensitiveFields:
 
     def __init__(self, schema: Schema) -> None:
         self._schema: Schema = _copied(schema)
-        self._refuse_documents_within()
+        self._refuse_nested_ids()
         self._positions: dict[frozenset[int], _PayloadPosition] = {}
         self._root = self.position([self._schema])
         self._reached = {id(node) for node in self.reachable([self._schema], _OF_ANYTHING)}
@@ -169,14 +169,14 @@ class SensitiveFields:
 
     def _without_values(self, schema: Schema) -> Schema:
         left_out = set(_OF_VALUES)
-        if "if" in schema and self._is_concealed(schema["if"]):
+        if "if" in schema and self._has_sensitive(schema["if"]):
             left_out.update(_CONDITIONS)
         kept = {key: below for key, below in schema.items() if key not in left_out}
-        if any(map(self._is_concealed, kept.get("oneOf", ()))):
+        if any(map(self._has_sensitive, kept.get("oneOf", ()))):
             kept["allOf"] = [*kept.get("allOf", ()), {"anyOf": kept.pop("oneOf")}]
         return kept
 
-    def _is_concealed(self, schema: Any) -> bool:
+    def _has_sensitive(self, schema: Any) -> bool:
         return Mark.SENSITIVE in self.position([schema]).marks_below
 
     # The schema as a graph, whose nodes are its objects.
@@ -234,7 +234,7 @@ class SensitiveFields:
 
     # What is refused at registration.
 
-    def _refuse_documents_within(self) -> None:
+    def _refuse_nested_ids(self) -> None:
         """Refuse a nested ``$id``: references below it would resolve to other schema nodes."""
         for where, node, _ in schema_objects(self._schema):
             if node is not self._schema and isinstance(node.get("$id"), str):

@@ -1,8 +1,7 @@
 """Payloads as a source of sealed values, so that ``outbox_keys`` and ``outbox_reencrypt`` reach them.
 
-Counted are all messages that are kept, and results of tasks. Sealed anew are those that may still travel, pending and dead;
-a published or discarded one keeps its key until it is pruned. A row that a relay holds is left to the
-next pass.
+All stored messages and task results are counted. Only pending and dead messages are re-encrypted: a
+published or discarded one keeps its key until it is pruned. A leased row is left to the next pass.
 
 Sealed members are found wherever they stand and are opened where they were sealed. So a message is
 reached after its event type is gone too.
@@ -71,7 +70,7 @@ class PayloadSource:
         """Count by the keys that members and tags name. Opens nothing."""
         kids: Counter[str] = Counter()
         index_kids: Counter[str] = Counter()
-        for row in _all(using, Q()):
+        for row in _rows(using, Q()):
             kids.update(_member_kids(row))
             if row.index_tag:
                 index_kids[_tag_kid(row)] += 1
@@ -81,21 +80,21 @@ class PayloadSource:
 
     def remaining(self, task: Task) -> int:
         """Count the messages that may still travel and are not under the primary key."""
-        return sum(not _is_current(row, task) for row in _all(task.using, _PENDING_OR_DEAD))
+        return sum(not _is_current(row, task) for row in _rows(task.using, _PENDING_OR_DEAD))
 
     def step(self, task: Task, after: Any) -> Step:
-        """Seal the next batch anew."""
+        """Re-encrypt the next batch."""
         batch = _batch(task.using, _PENDING_OR_DEAD, after or 0, task.limit)
         outdated = [row.pk for row in batch if not _is_current(row, task)]
         changed, raced, failures = 0, 0, list[FailedRow]()
         if outdated and task.dry_run:
             changed = len(outdated)
         elif outdated:
-            changed, raced, failures = self._seal_anew(outdated, task)
+            changed, raced, failures = self._reencrypt(outdated, task)
         end = batch[-1].pk if len(batch) == task.limit else None
         return Step(end, changed, raced, tuple(failures))
 
-    def _seal_anew(self, pks: list[int], task: Task) -> tuple[int, int, list[FailedRow]]:
+    def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, int, list[FailedRow]]:
         verify_for_writing(keyring(), task.using)
         database = database_for(task.using)
         # A relay's lease is left alone, and so is a row that somebody writes to right now.
@@ -110,7 +109,7 @@ class PayloadSource:
             with database.transaction_between_claims():
                 for message in locking.only(*columns).all():
                     try:
-                        _seal_one(message, task)
+                        _reencrypt_message(message, task)
                     except EncryptionError as error:
                         failures.append(FailedRow(message.pk, str(error)))
                     else:
@@ -124,7 +123,7 @@ class PayloadSource:
         return changed, len(pks) - changed - len(failures), failures
 
 
-def _seal_one(message: OutboxMessage, task: Task) -> None:
+def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
     __traceback_hide__ = True
     payload = message.payload
     before = byte_length(json_text(message.topic, payload))
@@ -163,7 +162,7 @@ def _new_tag(message: OutboxMessage, task: Task) -> str:
 # Reading.
 
 
-def _all(using: str, which: Q) -> Iterator[_Row]:
+def _rows(using: str, which: Q) -> Iterator[_Row]:
     after = 0
     while True:
         # In chunks by key: no server-side cursor, which PgBouncer would not keep.
