@@ -8,6 +8,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.db.models import Q
 from django.db.models.functions import Now
+from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.databases import database_for
@@ -21,7 +22,7 @@ from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.event_types.sealing import tags_to_search
 from django_outbox.exceptions import InvalidIdentifier, InvalidSequence
-from django_outbox.models import OutboxMessage, Status
+from django_outbox.models import OutboxMessage, Status, TaskRun
 from django_outbox.operations import reencryption
 from django_outbox.operations.reencryption import PayloadSource
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
@@ -217,6 +218,18 @@ def test_the_census_reads_few_messages_at_a_time_and_payloads_only_where_somethi
         assert PayloadSource().census("default").kids == {"2026a": 3}
     rows = reencryption._batch("default", Q(), 0, 10)
     assert [row.payload is None for row in rows] == [False, True] * 3
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_the_census_counts_sealed_results_of_tasks_and_no_others(database):
+    token = seal_member("1", keyring=keyring(), topic=TOPIC, message_id=uuid4(), pointer="/a")
+    now = timezone.now()
+    for value in (None, {"return_value": 1}, {"return_value": "$jwe"}, wrap(token)):
+        TaskRun.objects.create(
+            message_id=uuid4(), started_at=now, last_attempted_at=now, return_value=value
+        )
+    census = PayloadSource().census("default")
+    assert (census.kids, census.keyless) == ({"2026a": 1}, 0)
 
 
 def test_a_row_that_a_relay_holds_is_left_to_the_next_pass(database, settings):
