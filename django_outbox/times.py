@@ -1,4 +1,4 @@
-"""Times as people type them: ``90s``, ``15m``, ``2h``, ``3d``, or a date."""
+"""Times and durations: formatted for people, and parsed from command lines."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-# Times and durations as people read them, in the current time zone.
+# Formatting, in the current time zone.
 
 _SECONDS_OF = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1))
 
@@ -23,8 +23,13 @@ def local(moment: datetime) -> datetime:
 
 
 def shown(moment: datetime) -> str:
-    """Date and time, short, to the second: at the end of a night it is seconds that count."""
+    """The date in the short format of the language, and the time to the second."""
     return f"{formats.date_format(local(moment), 'SHORT_DATE_FORMAT')} {local(moment):%H:%M:%S}"
+
+
+def with_zone(moment: datetime) -> str:
+    """Date, time and time zone, alike in every language: "2026-12-01 08:30:00 CET"."""
+    return f"{local(moment):%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
 def as_element(moment: datetime | None) -> SafeString | str:
@@ -35,8 +40,10 @@ def as_element(moment: datetime | None) -> SafeString | str:
 
 
 def in_words(duration: timedelta) -> str:
-    """The two largest units of a duration: "3 min 5 s", "2 d 4 h", "0.35 s"."""
+    """The two largest units of a duration: "3 min 5 s", "2 d 4 h", "1.35 s", "12 ms"."""
     seconds = abs(duration.total_seconds())
+    if 0 < (milliseconds := round(seconds * 1000)) < 1000:
+        return f"{milliseconds} ms"
     if seconds < 10:
         exact = round(seconds, 2)
         number = formats.number_format(int(exact) if exact.is_integer() else exact)
@@ -50,6 +57,10 @@ def in_words(duration: timedelta) -> str:
             break
     return " ".join(words)
 
+
+spoken = in_words
+
+# Parsing.
 
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?([smhdw]?)", re.IGNORECASE)
@@ -93,18 +104,3 @@ def moment_or_age(text: str) -> datetime | timedelta:
             f" its offset, as {first.isoformat()} or {second.isoformat()}"
         )
     return first
-
-
-def spoken(span: timedelta) -> str:
-    """A duration for people, in its two largest units."""
-    seconds = span.total_seconds()
-    if seconds < 1:
-        return f"{seconds * 1000:.0f} ms"
-    if seconds < 60:
-        return f"{seconds:.1f} s"
-    minutes, seconds = divmod(round(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    if days:
-        return f"{days} d {hours} h"
-    return f"{hours} h {minutes} min" if hours else f"{minutes} min {seconds} s"

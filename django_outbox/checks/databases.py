@@ -20,6 +20,7 @@ from django_outbox.databases import KNOWN_VENDORS, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessage, RelayProcess
+from django_outbox.times import in_words, with_zone
 
 # The database that the outbox lies in: that it exists, can do the work, and is the business's own.
 #
@@ -331,7 +332,7 @@ def _is_rarely_vacuumed(options: list[str]) -> bool:
 
 
 def no_relay_seen(alias: str, last: datetime | None) -> checks.Warning:
-    since = "yet" if last is None else f"since {last:%Y-%m-%d %H:%M:%S %Z}"
+    since = "yet" if last is None else f"since {with_zone(last)}"
     return checks.Warning(
         f"No relay has been at work on the database {alias!r} {since}: nothing is published.",
         hint="Start manage.py outbox_relay, or schedule django_outbox.tasks.relay.",
@@ -341,8 +342,8 @@ def no_relay_seen(alias: str, last: datetime | None) -> checks.Warning:
 
 def message_waits(alias: str, age: timedelta, limit: timedelta) -> checks.Warning:
     return checks.Warning(
-        f"A message in the database {alias!r} has been due for {_spoken(age)}, longer than"
-        f" OUTBOX['ALERT_AGE'] ({_spoken(limit)}).",
+        f"A message in the database {alias!r} has been due for {in_words(age)}, longer than"
+        f" OUTBOX['ALERT_AGE'] ({in_words(limit)}).",
         hint="manage.py outbox_stats says what waits, and for what.",
         id="django_outbox.W021",
     )
@@ -361,7 +362,7 @@ def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
 def vacuum_blocked(pid: int, age: timedelta, application: str) -> checks.Warning:
     named = f" ({application})" if application else ""
     return checks.Warning(
-        f"The session {pid}{named} has been idle in a transaction for {_spoken(age)}: no dead row that"
+        f"The session {pid}{named} has been idle in a transaction for {in_words(age)}: no dead row that"
         " is younger can be vacuumed, and claims become slow.",
         hint=f"Find out what left it open. SELECT pg_terminate_backend({pid}) ends it;"
         " idle_in_transaction_session_timeout ends the next one by itself.",
@@ -383,7 +384,3 @@ def not_readable(alias: str, error: str) -> checks.Warning:
         hint="Run the check where the service runs, as its database user.",
         id="django_outbox.W028",
     )
-
-
-def _spoken(duration: timedelta) -> str:
-    return str(timedelta(seconds=round(duration.total_seconds())))

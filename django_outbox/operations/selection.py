@@ -19,7 +19,7 @@ from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.search import IndexRows, Search
 from django_outbox.operations.states import MessageState
 from django_outbox.routing import pattern_regex
-from django_outbox.times import local
+from django_outbox.times import with_zone
 
 
 def every_message() -> OutboxMessageQuerySet:
@@ -91,9 +91,9 @@ class Selection:
         if self.error:
             yield "error", _("error containing"), repr(self.error)
         if self.since is not None:
-            yield "since", _("since"), f"{local(self.since):%Y-%m-%d %H:%M:%S %Z}".rstrip()
+            yield "since", _("since"), with_zone(self.since)
         if self.until is not None:
-            yield "until", _("until"), f"{local(self.until):%Y-%m-%d %H:%M:%S %Z}".rstrip()
+            yield "until", _("until"), with_zone(self.until)
         if self.message_ids:
             more = len(self.message_ids) - 3
             ids = ", ".join(map(str, self.message_ids[:3]))

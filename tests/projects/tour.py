@@ -137,7 +137,7 @@ def tour_the_commands() -> None:
     stored(Status.PENDING, HOUR)
     said = run("outbox_stats")
     expect(r" 3  ready", said)
-    expect(r"oldest due    1 h 0 min ago", said)
+    expect(r"oldest due    1 h( \d+ min)? ago", said)
     stats = json.loads(run("outbox_stats", "--json"))
     equal(stats["counts"]["discarded"]["number"], 1)
     equal(round(stats["oldest_due_seconds"] / 3_600, 1), 1.0)

@@ -6,19 +6,17 @@ import json
 import textwrap
 from argparse import ArgumentParser
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import timedelta
 from time import sleep
 from typing import Any, Final
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
-from django.utils import timezone
 
-from django_outbox.databases.clock import as_utc
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.operations.states import MessageState, explain
 from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats, collect_stats, is_too_old
-from django_outbox.times import duration, spoken
+from django_outbox.times import duration, in_words, with_zone
 
 #: The exit status where something has been stuck for too long.
 TOO_OLD: Final = 2
@@ -86,7 +84,7 @@ def _fail_if_too_old(stats: Stats, max_age: timedelta | None) -> None:
     ):
         if age is not None and max_age is not None and is_too_old(age, max_age):
             raise CommandError(
-                f"{what} for {spoken(age)}, longer than {spoken(max_age)}.", returncode=TOO_OLD
+                f"{what} for {in_words(age)}, longer than {in_words(max_age)}.", returncode=TOO_OLD
             )
 
 
@@ -101,19 +99,19 @@ def stats_text(stats: Stats) -> str:
 
 
 def _head(stats: Stats) -> Iterator[str]:
-    yield f"Outbox at {_local(stats.taken_at)}"
+    yield f"Outbox at {with_zone(stats.taken_at)}"
     due = stats.oldest_due
-    yield f"  oldest due    {'nothing is due' if due is None else f'{spoken(due)} ago'}"
+    yield f"  oldest due    {'nothing is due' if due is None else f'{in_words(due)} ago'}"
     rate = stats.published_per_minute
     yield f"  published     {'not known: rows are deleted' if rate is None else f'{rate:,.0f} a minute'}"
     if stats.latency is not None:
-        median, p99 = spoken(stats.latency.median), spoken(stats.latency.p99)
+        median, p99 = in_words(stats.latency.median), in_words(stats.latency.p99)
         yield f"  latency       {median} median, {p99} p99"
     if stats.broker_down:
         yield f"  broker down   {', '.join(stats.broker_down)}: its messages wait, no attempt is charged"
     if stats.calls.oldest is not None:
         yield f"  calls         {stats.calls.count} to other systems without a known outcome,"
-        yield f"                the oldest for {spoken(stats.calls.oldest)}: see outbox_calls"
+        yield f"                the oldest for {in_words(stats.calls.oldest)}: see outbox_calls"
     for queue, number in stats.dead_letters.items():
         if number is None:
             yield f"  dead letters  unknown: RabbitMQ does not tell how many are in {queue}"[
@@ -160,14 +158,12 @@ def _relays(stats: Stats) -> Iterator[str]:
     for relay in alive:
         yield from _relay(relay)
     for relay in stats.relays_missing:
-        yield f"  {relay.name} vanished, last seen {_local(relay.seen_at)}: start it again"[:_WIDTH]
+        yield f"  {relay.name} vanished, last seen {with_zone(relay.seen_at)}: start it again"[
+            :_WIDTH
+        ]
 
 
 def _relay(relay: RelaySeen) -> Iterator[str]:
-    yield f"  {relay.name}, since {_local(relay.started_at)}"[:_WIDTH]
+    yield f"  {relay.name}, since {with_zone(relay.started_at)}"[:_WIDTH]
     for alias, reason in relay.open_breakers.items():
         yield textwrap.shorten(f"    {alias} is down: {reason}", _WIDTH, placeholder=" …")
-
-
-def _local(moment: datetime) -> str:
-    return f"{timezone.localtime(as_utc(moment)):%Y-%m-%d %H:%M:%S %Z}"

@@ -155,11 +155,11 @@ def test_a_relay_that_was_never_seen_or_long_ago_is_reported(database, only):
 def test_a_message_that_waits_for_longer_than_the_alert_age_is_reported(database, only):
     with transaction.atomic():
         enqueue("invoice.issued", {})
-    OutboxMessage.objects.update(available_at=timezone.now() - timedelta(minutes=7))
+    OutboxMessage.objects.update(available_at=timezone.now() - timedelta(hours=7))
     (message,) = only("W021", **RUNNING)
     assert message.id == "django_outbox.W021"
-    assert "due for 0:07:0" in message.msg
-    assert "(0:05:00)" in message.msg
+    assert "due for 7 h" in message.msg
+    assert "(5 min)" in message.msg
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)

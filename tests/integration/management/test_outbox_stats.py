@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+import re
 from io import StringIO
 
 import pytest
@@ -30,7 +31,7 @@ def test_the_text_is_readable_at_80_columns(database):
     )
     said = run()
     assert max(map(len, said.splitlines())) <= 80
-    assert "oldest due    1 h 0 min ago" in said
+    assert re.search(r"oldest due    1 h( \d+ min)? ago", said)
     assert "broker down   default" in said
     assert "Relays: 1 at work" in said
     assert "no relay came back to say why" in said
@@ -87,7 +88,7 @@ def test_json_has_the_documented_keys(database):
 def test_the_exit_code_tells_that_a_message_has_been_due_for_too_long(database):
     stored(available_at=timezone.now() - AN_HOUR)
     run("--max-age", "2h")
-    with pytest.raises(CommandError, match="due for 1 h 0 min, longer than 15 min") as raised:
+    with pytest.raises(CommandError, match=r"due for 1 h( \d+ min)?, longer than 15 min") as raised:
         run("--max-age", "15m")
     assert raised.value.returncode == 2
 

@@ -1,4 +1,4 @@
-"""How durations and charts are written, and that what is explained is what the code writes."""
+"""How counts and charts are written, and that what is explained is what the code writes."""
 
 from __future__ import annotations
 
@@ -12,31 +12,8 @@ from django_outbox.admin.dashboard import bars
 from django_outbox.operations.states import EXPLANATIONS, explain
 from django_outbox.operations.stats import Count, Minute
 from django_outbox.templatetags.outbox_admin import outbox_count
-from django_outbox.times import in_words
 
 ROOT = Path(__file__).parents[3] / "django_outbox"
-
-
-@pytest.mark.parametrize(
-    ("seconds", "words"),
-    [
-        (0, "0 s"),
-        (0.346, "0.35 s"),
-        (9.994, "9.99 s"),
-        (10, "10 s"),
-        (59.6, "1 min"),
-        (60, "1 min"),
-        (61, "1 min 1 s"),
-        (3600, "1 h"),
-        (3601, "1 h"),
-        (3_720, "1 h 2 min"),
-        (90_000, "1 d 1 h"),
-        (86_460, "1 d"),
-        (-75, "1 min 15 s"),
-    ],
-)
-def test_a_duration_has_its_two_largest_units(seconds: float, words: str) -> None:
-    assert in_words(timedelta(seconds=seconds)) == words
 
 
 def test_more_than_are_counted_are_10_000_and_more() -> None:

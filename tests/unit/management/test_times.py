@@ -3,7 +3,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_outbox.times import duration, moment_or_age, spoken
+from django_outbox.times import duration, in_words, moment_or_age
 
 
 @pytest.mark.parametrize(
@@ -59,14 +59,25 @@ def test_what_is_no_time_is_refused_with_what_would_be(text):
 
 
 @pytest.mark.parametrize(
-    ("span", "text"),
+    ("seconds", "words"),
     [
-        (timedelta(milliseconds=12), "12 ms"),
-        (timedelta(seconds=5.25), "5.2 s"),
-        (timedelta(minutes=3, seconds=4), "3 min 4 s"),
-        (timedelta(hours=3, minutes=4), "3 h 4 min"),
-        (timedelta(days=2, hours=5), "2 d 5 h"),
+        (0, "0 s"),
+        (0.012, "12 ms"),
+        (0.346, "346 ms"),
+        (0.9996, "1 s"),
+        (5.25, "5.25 s"),
+        (9.994, "9.99 s"),
+        (10, "10 s"),
+        (59.6, "1 min"),
+        (60, "1 min"),
+        (61, "1 min 1 s"),
+        (3600, "1 h"),
+        (3601, "1 h"),
+        (3_720, "1 h 2 min"),
+        (90_000, "1 d 1 h"),
+        (86_460, "1 d"),
+        (-75, "1 min 15 s"),
     ],
 )
-def test_a_duration_is_spoken_in_its_two_largest_units(span, text):
-    assert spoken(span) == text
+def test_a_duration_has_its_two_largest_units(seconds: float, words: str) -> None:
+    assert in_words(timedelta(seconds=seconds)) == words
