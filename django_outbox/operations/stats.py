@@ -18,7 +18,7 @@ from django.db.models.functions import Left, TruncMinute
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import Question, estimated_rows
-from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, as_utc
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.logs import messages_in_words
 from django_outbox.models import (
     IsBlocked,
@@ -202,7 +202,7 @@ def throughput(
     rows = messages.published().order_by("-published_at")
     columns = ("created_at", "available_at", "attempts", "last_error", "kind", "published_at")
     sample = [
-        (as_utc(published_at), _wait(published_at, *times))
+        (as_moment(published_at, connections[rows.db]), _wait(published_at, *times))
         for *times, published_at in rows.values_list(*columns)[:SAMPLE]
     ]
     if not sample:
@@ -239,14 +239,15 @@ def _per_minute(
     if number < SAMPLE:
         return number
     # The last minute has more than the sample.
-    since = as_parameter(now - _MINUTE, connections[latest_first.db])
+    connection = connections[latest_first.db]
+    since = as_parameter(now - _MINUTE, connection)
     recent = latest_first.filter(published_at__gt=since)[:MOST_PUBLISHED]
     found = recent.aggregate(number=CountOf("*"), since=Min("published_at"))
     number = found["number"]
     if number < MOST_PUBLISHED:
         return number
     # And more than are counted: over the time that these span.
-    span = max(now - as_utc(found["since"]), timedelta(milliseconds=1))
+    span = max(now - as_moment(found["since"], connection), timedelta(milliseconds=1))
     return number * (_MINUTE / span)
 
 
@@ -473,8 +474,8 @@ def _relays(alias: str) -> tuple[RelaySeen, ...]:
     return tuple(
         RelaySeen(
             each.name,
-            as_utc(each.started_at),
-            as_utc(each.seen_at),
+            as_moment(each.started_at, connections[alias]),
+            as_moment(each.seen_at, connections[alias]),
             each.is_alive,
             each.stopped_at is not None,
             {name: str(breaker.get("reason", "")) for name, breaker in each.breakers.items()},

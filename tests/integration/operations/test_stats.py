@@ -43,6 +43,16 @@ def test_times_are_the_databases_whatever_django_makes_of_them(database, setting
 
 
 @everywhere
+def test_without_use_tz_relays_and_the_rate_go_by_the_databases_clock(database, settings):
+    stored(Status.PUBLISHED, published_at=timezone.now() - AN_HOUR)
+    RelayProcess.objects.create(name="host:1")
+    settings.USE_TZ, settings.TIME_ZONE = False, "America/Chicago"
+    found = collect_stats()
+    assert abs(found.taken_at - found.relays[0].seen_at) < AN_HOUR
+    assert found.published_per_minute == 0
+
+
+@everywhere
 def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 5)
     for _ in range(12):
