@@ -6,9 +6,10 @@ while the page is seen; above the list it fetches the panel, so that the list do
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
@@ -22,7 +23,6 @@ from django.utils.translation import ngettext
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import query_string
-from django_outbox.conf import outbox_settings
 from django_outbox.models import Status
 from django_outbox.operations.changes import REQUEUE
 from django_outbox.operations.selection import Selection, every_message
@@ -35,6 +35,7 @@ from django_outbox.operations.stats import (
     collect_stats,
     published_by_minute,
 )
+from django_outbox.operations.troubles import Trouble, troubles
 from django_outbox.times import in_words, local, shown
 
 # Charts as SVG, drawn here: no script, no style attribute; their colours are classes of admin.css.
@@ -87,7 +88,7 @@ def _height(number: int, most: int) -> float:
     return max(number / most * _HEIGHT, 2.0)
 
 
-# What the state of the outbox means to the person on call: one sentence a problem, and what to press.
+# Advice: each trouble in a sentence for the person on call, with what to do about it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,18 +105,12 @@ class Advice:
     """The list is that of the calls to other systems."""
 
 
-def advice(stats: Stats, alert_age: timedelta) -> list[Advice]:
+def advice(stats: Stats) -> list[Advice]:
     """What is wrong, the worst first; one line of reassurance where nothing is."""
-    parts = (
-        _relays(stats),
-        _brokers(stats),
-        _dead(stats),
-        _dead_letters(stats),
-        _calls(stats, alert_age),
-    )
-    found = [each for part in (*parts, _late(stats, alert_age), _failing(stats)) for each in part]
-    found.sort(key=lambda each: each.level != "error")
-    return found or [
+    found = troubles(stats)
+    lines = [line for each, advise in _ADVICE.items() if each in found for line in advise(stats)]
+    lines.sort(key=lambda line: line.level != "error")
+    return lines or [
         Advice(
             "success",
             _(
@@ -130,18 +125,17 @@ def _of_state(state: MessageState, level: str, text: str, link: str) -> Advice:
     return Advice(level, text, query_string(Selection(state=state)), link)
 
 
-def _relays(stats: Stats) -> Iterator[Advice]:
-    if any(relay.is_alive for relay in stats.relays):
-        for relay in stats.relays_missing:
-            text = _(
-                "The relay %(name)s has vanished: it was killed, or its machine is gone. It was last seen at"
-                " %(time)s, and none has started since. What it had in flight goes out once its lease is over;"
-                " start outbox_relay again where it ran."
-            )
-            yield Advice("warning", text % {"name": relay.name, "time": shown(relay.seen_at)})
-        return
-    if not outbox_settings().routes.are_relayed and not stats.counts[MessageState.READY].number:
-        return
+def _relays_missing(stats: Stats) -> Iterator[Advice]:
+    for relay in stats.relays_missing:
+        text = _(
+            "The relay %(name)s has vanished: it was killed, or its machine is gone. It was last seen at"
+            " %(time)s, and none has started since. What it had in flight goes out once its lease is over;"
+            " start outbox_relay again where it ran."
+        )
+        yield Advice("warning", text % {"name": relay.name, "time": shown(relay.seen_at)})
+
+
+def _no_relay(stats: Stats) -> Iterator[Advice]:
     ready, retrying = stats.counts[MessageState.READY], stats.counts[MessageState.RETRYING]
     waiting = Count(ready.number + retrying.number, ready.is_estimate or retrying.is_estimate)
     if not waiting.number:
@@ -162,7 +156,7 @@ def _relays(stats: Stats) -> Iterator[Advice]:
 
 def _brokers(stats: Stats) -> Iterator[Advice]:
     for alias in stats.broker_down:
-        seen = [r for r in stats.relays if r.is_alive and alias in r.open_breakers]
+        seen = [r for r in stats.relays_alive if alias in r.open_breakers]
         reason = next((r.open_breakers[alias] for r in seen if r.open_breakers[alias]), "")
         since = min((r.open_since[alias] for r in seen if alias in r.open_since), default=None)
         text = _("The broker of '%(alias)s' takes no messages") % {"alias": alias}
@@ -178,13 +172,12 @@ def _brokers(stats: Stats) -> Iterator[Advice]:
 
 def _dead(stats: Stats) -> Iterator[Advice]:
     dead = stats.counts[MessageState.DEAD]
-    if dead.number:
-        text = ngettext(
-            "%s dead message waits for you: mend the cause, then requeue or discard it.",
-            "%s dead messages wait for you: mend the cause, then requeue or discard them.",
-            dead.number,
-        )
-        yield _of_state(MessageState.DEAD, "error", text % dead, _("Look at them"))
+    text = ngettext(
+        "%s dead message waits for you: mend the cause, then requeue or discard it.",
+        "%s dead messages wait for you: mend the cause, then requeue or discard them.",
+        dead.number,
+    )
+    yield _of_state(MessageState.DEAD, "error", text % dead, _("Look at them"))
 
 
 def _dead_letters(stats: Stats) -> Iterator[Advice]:
@@ -200,10 +193,8 @@ def _dead_letters(stats: Stats) -> Iterator[Advice]:
             yield Advice("error", words, path, _("Look at them"))
 
 
-def _calls(stats: Stats, alert_age: timedelta) -> Iterator[Advice]:
-    count, oldest = stats.calls.count, stats.calls.oldest
-    if oldest is None:
-        return
+def _calls(stats: Stats, level: str) -> Iterator[Advice]:
+    count, oldest = stats.calls.count, stats.calls.oldest or timedelta(0)
     text = ngettext(
         "%(number)s call to another system has no known outcome, for %(time)s: it may have taken effect.",
         "%(number)s calls to other systems have no known outcome, the oldest for %(time)s: they may have"
@@ -214,43 +205,57 @@ def _calls(stats: Stats, alert_age: timedelta) -> Iterator[Advice]:
         "Where the consumer has a look_up, replay the message: it finds out. Elsewhere ask the other"
         " system, and say here what became of it."
     )
-    level = "error" if oldest > alert_age else "warning"
     words = text % {"number": count, "time": in_words(oldest)}
     yield Advice(level, words, "", _("See which"), is_of_calls=True)
 
 
-def _late(stats: Stats, alert_age: timedelta) -> Iterator[Advice]:
-    if stats.oldest_due is None or stats.oldest_due <= alert_age:
-        return
-    time = {"time": in_words(stats.oldest_due)}
+def _too_old(stats: Stats) -> Iterator[Advice]:
+    time = {"time": in_words(stats.oldest_due or timedelta(0))}
     if first := blocking_the_oldest(every_message()):
         text = _("The oldest due message has waited for %(time)s, behind one that failed.") % time
         yield Advice("warning", text, f"{first.pk}/change/", _("See that one"))
         return
     text = _("The oldest due message has waited for %(time)s.") % time
-    if any(relay.is_alive for relay in stats.relays) and not stats.broker_down:
+    if stats.relays_alive and not stats.broker_down:
         text += " " + _("The relays do not keep up, or do not take its topic.")
     yield _of_state(MessageState.READY, "warning", text, _("See what waits"))
 
 
-def _failing(stats: Stats) -> Iterator[Advice]:
-    retrying, blocked = stats.counts[MessageState.RETRYING], stats.counts[MessageState.BLOCKED]
-    if retrying.number:
-        text = ngettext(
-            "%s message has failed and is being tried again.",
-            "%s messages have failed and are being tried again.",
-            retrying.number,
-        )
-        yield _of_state(MessageState.RETRYING, "warning", text % retrying, _("See why"))
-    # Where nothing has failed they wait for what is in flight, as it should be.
-    if blocked.number and (retrying.number or stats.counts[MessageState.DEAD].number):
-        text = ngettext(
-            "%s message waits for an earlier one of its aggregate.",
-            "%s messages wait for an earlier one of their aggregate.",
-            blocked.number,
-        )
-        yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("See which"))
+def _retrying(stats: Stats) -> Iterator[Advice]:
+    retrying = stats.counts[MessageState.RETRYING]
+    text = ngettext(
+        "%s message has failed and is being tried again.",
+        "%s messages have failed and are being tried again.",
+        retrying.number,
+    )
+    yield _of_state(MessageState.RETRYING, "warning", text % retrying, _("See why"))
 
+
+def _blocked(stats: Stats) -> Iterator[Advice]:
+    blocked = stats.counts[MessageState.BLOCKED]
+    text = ngettext(
+        "%s message waits for an earlier one of its aggregate.",
+        "%s messages wait for an earlier one of their aggregate.",
+        blocked.number,
+    )
+    yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("See which"))
+
+
+#: The troubles that the dashboard shows, in their order within a level.
+_ADVICE: dict[Trouble, Callable[[Stats], Iterator[Advice]]] = {
+    Trouble.NO_RELAY: _no_relay,
+    Trouble.RELAY_MISSING: _relays_missing,
+    Trouble.BROKER_DOWN: _brokers,
+    Trouble.DEAD: _dead,
+    Trouble.DEAD_LETTERS: _dead_letters,
+    Trouble.CALLS_UNRESOLVED: partial(_calls, level="error"),
+    Trouble.CALLS_RECENTLY_UNRESOLVED: partial(_calls, level="warning"),
+    Trouble.TOO_OLD: _too_old,
+    Trouble.RETRYING: _retrying,
+    Trouble.BLOCKED: _blocked,
+}
+
+# The views.
 
 #: Seconds between two refreshes of a visible page.
 SECONDS = 5
@@ -279,8 +284,8 @@ def _respond(
     brief = failures[:_BRIEFLY] if context.get("is_brief") else failures
     context |= {
         "stats": stats,
-        "relays_alive": sum(relay.is_alive for relay in stats.relays),
-        "advice": advice(stats, outbox_settings().alert_age),
+        "relays_alive": len(stats.relays_alive),
+        "advice": advice(stats),
         "states": [
             {
                 "state": state,

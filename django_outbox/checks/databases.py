@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any, Final
 
 from django.apps import apps
@@ -13,13 +13,13 @@ from django.core.checks import CheckMessage, Error
 from django.db import Error as DatabaseError
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import F
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import KNOWN_VENDORS, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
-from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessage, RelayProcess
+from django_outbox.operations.stats import Stats, collect_stats
+from django_outbox.operations.troubles import Trouble, troubles
 from django_outbox.times import in_words, with_zone
 
 # The database that the outbox lies in: that it exists, can do the work, and is the business's own.
@@ -255,35 +255,16 @@ def check_operation(
         return
     try:
         if RelayProcess._meta.db_table in connections[alias].introspection.table_names():
-            if outbox_settings().routes.are_relayed:
-                yield from _relays(alias)
-            yield from _backlog(alias)
+            stats = collect_stats(database=alias, with_calls=False)
+            found = troubles(stats)
+            if Trouble.NO_RECENT_RELAY in found:
+                yield no_relay_seen(alias, stats)
+            if Trouble.TOO_OLD in found:
+                yield message_waits(alias, stats)
             if connections[alias].vendor == "postgresql":
                 yield from _vacuum(alias)
     except DatabaseError as error:
         yield not_readable(alias, type(error.__cause__ or error).__name__)
-
-
-def _relays(alias: str) -> Iterator[CheckMessage]:
-    relays = RelayProcess.objects.using(alias)
-    last = relays.order_by("-seen_at").values_list("seen_at", flat=True).first()
-    silent = DatabaseNow() - outbox_settings().alert_age
-    if last is None or not relays.filter(seen_at__gt=silent).exists():
-        yield no_relay_seen(alias, last)
-
-
-def _backlog(alias: str) -> Iterator[CheckMessage]:
-    limit = outbox_settings().alert_age
-    late = OutboxMessage.objects.using(alias).due().order_by("available_at", "id")
-    oldest = (
-        late.filter(available_at__lt=DatabaseNow() - limit)
-        .annotate(now=DatabaseNow())
-        .values_list("now", F("available_at"))
-        .first()
-    )
-    if oldest is not None:
-        now, available_at = oldest
-        yield message_waits(alias, now - available_at, limit)
 
 
 # Every message leaves two dead rows, and claims walk over those that are not vacuumed.
@@ -331,8 +312,8 @@ def _is_rarely_vacuumed(options: list[str]) -> bool:
     return is_off or _NEEDED not in given
 
 
-def no_relay_seen(alias: str, last: datetime | None) -> checks.Warning:
-    since = "yet" if last is None else f"since {with_zone(last)}"
+def no_relay_seen(alias: str, stats: Stats) -> checks.Warning:
+    since = f"since {with_zone(stats.relays[0].seen_at)}" if stats.relays else "yet"
     return checks.Warning(
         f"No relay has been at work on the database {alias!r} {since}: nothing is published.",
         hint="Start manage.py outbox_relay, or schedule django_outbox.tasks.relay.",
@@ -340,7 +321,8 @@ def no_relay_seen(alias: str, last: datetime | None) -> checks.Warning:
     )
 
 
-def message_waits(alias: str, age: timedelta, limit: timedelta) -> checks.Warning:
+def message_waits(alias: str, stats: Stats) -> checks.Warning:
+    age, limit = stats.oldest_due or timedelta(0), outbox_settings().alert_age
     return checks.Warning(
         f"A message in the database {alias!r} has been due for {in_words(age)}, longer than"
         f" OUTBOX['ALERT_AGE'] ({in_words(limit)}).",

@@ -19,7 +19,6 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import Question, estimated_rows
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
-from django_outbox.logs import messages_in_words
 from django_outbox.models import (
     IsBlocked,
     OutboxMessage,
@@ -31,17 +30,6 @@ from django_outbox.operations.calls import unresolved_calls
 from django_outbox.operations.dead_letters import count_dead_letters
 from django_outbox.operations.states import MessageState
 from django_outbox.routing import Kind
-
-__all__ = [
-    "COUNTED",
-    "Count",
-    "FailureGroup",
-    "Latency",
-    "OpenCalls",
-    "RelaySeen",
-    "Stats",
-    "collect_stats",
-]
 
 # How many messages are in which state.
 
@@ -361,6 +349,11 @@ class Stats:
         return len(self.failures) == GROUPS
 
     @property
+    def relays_alive(self) -> tuple[RelaySeen, ...]:
+        """Relays that were seen within the last minute, and have not stopped."""
+        return tuple(relay for relay in self.relays if relay.is_alive)
+
+    @property
     def relays_missing(self) -> tuple[RelaySeen, ...]:
         """Relays that vanished within the last hour, and in whose place none has started since."""
         started = sorted(relay.started_at for relay in self.relays)
@@ -378,9 +371,7 @@ class Stats:
     @property
     def broker_down(self) -> tuple[str, ...]:
         """The publishers that some living relay finds down, by alias."""
-        aliases = {
-            alias for relay in self.relays if relay.is_alive for alias in relay.open_breakers
-        }
+        aliases = {alias for relay in self.relays_alive for alias in relay.open_breakers}
         return tuple(sorted(aliases))
 
     def as_json(self) -> dict[str, Any]:
@@ -430,8 +421,11 @@ class Stats:
         }
 
 
-def collect_stats(*, database: str | None = None) -> Stats:
-    """The statistics of the outbox in this database, by default the one that is written to."""
+def collect_stats(*, database: str | None = None, with_calls: bool = True) -> Stats:
+    """The statistics of the outbox in this database, by default the one that is written to.
+
+    Unresolved calls may be in other databases: with ``with_calls=False`` none is counted.
+    """
     alias = database or outbox_alias()
     messages = OutboxMessage.objects.using(alias)
     taken_at, oldest_due_at, counts = count_messages(messages)
@@ -444,7 +438,7 @@ def collect_stats(*, database: str | None = None) -> Stats:
         latency=latency,
         failures=failure_groups(messages),
         relays=_relays(alias),
-        calls=_open_calls(taken_at),
+        calls=_open_calls(taken_at) if with_calls else OpenCalls(Count(0), None),
     )
 
 
@@ -491,73 +485,3 @@ def _relays(alias: str) -> tuple[RelaySeen, ...]:
 
 def _seconds(duration: timedelta | None) -> float | None:
     return None if duration is None else duration.total_seconds()
-
-
-# Whether somebody should look at the outbox: what health checks say, in a word and a sentence.
-
-
-@dataclass(frozen=True, slots=True)
-class HealthLimits:
-    """The thresholds up to which the outbox counts as healthy."""
-
-    max_age: timedelta
-    """How long a message may be due, and the outcome of a call to another system unknown."""
-    max_dead: int | None = None
-    """How many messages may be dead; None: any number, somebody looks at them anyway."""
-    require_relay: bool = True
-    """Whether a relay has to be alive; False where Celery beat drains the outbox now and then."""
-
-
-@dataclass(frozen=True, slots=True)
-class Trouble:
-    """One thing that is wrong. Names no message and no host."""
-
-    code: str
-    """``too_old``, ``no_relay``, ``relay_missing``, ``broker_down``, ``calls_unresolved`` or ``dead``;
-    ``database`` where nothing can be said."""
-    text: str
-
-
-def troubles(stats: Stats, limits: HealthLimits) -> list[Trouble]:
-    """What is wrong; empty where nothing is."""
-    return list(_troubles(stats, limits))
-
-
-def database_trouble(alias: str, error: Exception) -> Trouble:
-    """The tables could not be read."""
-    kind = type(error.__cause__ or error).__name__
-    return Trouble("database", f"The outbox in the database {alias!r} cannot be read ({kind}).")
-
-
-def is_too_old(age: timedelta | None, limit: timedelta) -> bool:
-    """Whether there is an age, and it exceeds the limit."""
-    return age is not None and age > limit
-
-
-def _troubles(stats: Stats, limits: HealthLimits) -> Iterator[Trouble]:
-    if stats.oldest_due is not None and is_too_old(stats.oldest_due, limits.max_age):
-        yield Trouble(
-            "too_old",
-            f"A message has been due for {stats.oldest_due.total_seconds():.0f} s;"
-            f" {limits.max_age.total_seconds():.0f} s are well.",
-        )
-    is_required = limits.require_relay and outbox_settings().routes.are_relayed
-    if is_required and not any(relay.is_alive for relay in stats.relays):
-        yield Trouble("no_relay", "No relay is at work. Start manage.py outbox_relay.")
-    elif is_required and stats.relays_missing:
-        yield Trouble(
-            "relay_missing",
-            f"Relays that vanished without a word: {len(stats.relays_missing)}. Others are at work; none"
-            " was started in their place.",
-        )
-    for alias in stats.broker_down:
-        yield Trouble("broker_down", f"The broker of {alias!r} takes no messages.")
-    if is_too_old(stats.calls.oldest, limits.max_age):
-        yield Trouble(
-            "calls_unresolved",
-            f"Calls to other systems without a known outcome: {stats.calls.count}. Find out whether they"
-            " took effect, and say so by outbox_calls.",
-        )
-    dead = stats.counts["dead"].number
-    if limits.max_dead is not None and dead > limits.max_dead:
-        yield Trouble("dead", f"Dead: {messages_in_words(dead)}. Requeue or discard what is dead.")

@@ -8,7 +8,7 @@ from datetime import timedelta
 from health_check.base import HealthCheck
 from health_check.exceptions import ServiceUnavailable
 
-from django_outbox.contrib.health.views import state_and_troubles
+from django_outbox.contrib.health.views import stats_and_troubles
 
 
 @dataclasses.dataclass
@@ -29,8 +29,8 @@ class Outbox(HealthCheck):  # type: ignore[misc] # it has no types
 
     def run(self) -> None:
         """Raises ``ServiceUnavailable`` with everything that is wrong."""
-        _, found = state_and_troubles(
+        _, found = stats_and_troubles(
             self.database, self.max_age, self.max_dead, self.require_relay
         )
         if found:
-            raise ServiceUnavailable(" ".join(each.text for each in found))
+            raise ServiceUnavailable(" ".join(text for _code, text in found))

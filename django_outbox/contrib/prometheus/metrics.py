@@ -246,7 +246,7 @@ def _families(stats: Stats | None) -> Iterator[Metric]:
         "Messages that this service's consumers gave up, by the queue that holds them.",
         labels=["queue"],
     )
-    alive = [relay for relay in stats.relays if relay.is_alive] if stats else []
+    alive = stats.relays_alive if stats else ()
     if stats is not None:
         for state, count in stats.counts.items():
             messages.add_metric([state], count.number)

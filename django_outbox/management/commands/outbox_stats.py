@@ -15,7 +15,8 @@ from django.db import connections
 
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.operations.states import MessageState, explain
-from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats, collect_stats, is_too_old
+from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats, collect_stats
+from django_outbox.operations.troubles import Trouble, troubles
 from django_outbox.times import duration, in_words, with_zone
 
 #: The exit status where something has been stuck for too long.
@@ -63,7 +64,8 @@ class Command(BaseCommand):
                 stats = self._show(alias, options)
         except KeyboardInterrupt:
             self.stdout.write("")
-        _fail_if_too_old(stats, options["max_age"])
+        if options["max_age"] is not None:
+            _fail_if_too_old(stats, options["max_age"])
 
     def _show(self, alias: str | None, options: dict[str, Any]) -> Stats:
         stats = collect_stats(database=alias).with_dead_letters()
@@ -77,15 +79,16 @@ class Command(BaseCommand):
         return stats
 
 
-def _fail_if_too_old(stats: Stats, max_age: timedelta | None) -> None:
-    for age, what in (
-        (stats.oldest_due, "A message has been due"),
-        (stats.calls.oldest, "The outcome of a call to another system has been unknown"),
-    ):
-        if age is not None and max_age is not None and is_too_old(age, max_age):
-            raise CommandError(
-                f"{what} for {in_words(age)}, longer than {in_words(max_age)}.", returncode=TOO_OLD
-            )
+def _fail_if_too_old(stats: Stats, max_age: timedelta) -> None:
+    found = troubles(stats, max_age=max_age)
+    if Trouble.TOO_OLD in found:
+        what, age = "A message has been due", stats.oldest_due
+    elif Trouble.CALLS_UNRESOLVED in found:
+        what, age = "The outcome of a call to another system has been unknown", stats.calls.oldest
+    else:
+        return
+    text = f"{what} for {in_words(age or timedelta(0))}, longer than {in_words(max_age)}."
+    raise CommandError(text, returncode=TOO_OLD)
 
 
 # The stats as plain text of at most 80 columns.
@@ -153,7 +156,7 @@ def _failure(group: FailureGroup) -> Iterator[str]:
 
 def _relays(stats: Stats) -> Iterator[str]:
     yield ""
-    alive = [relay for relay in stats.relays if relay.is_alive]
+    alive = stats.relays_alive
     yield f"Relays: {len(alive)} at work" if alive else "Relays: none at work. Start outbox_relay."
     for relay in alive:
         yield from _relay(relay)

@@ -140,6 +140,16 @@ def test_nothing_is_stuck_is_not_said_where_something_is(browse, capsys):
     assert registry.get_sample_value("django_outbox_oldest_unresolved_call_seconds") >= 1_200
 
 
+def test_an_unresolved_call_is_a_warning_until_it_exceeds_the_alert_age(browse, outbox_settings):
+    call = {"consumer": "payments", "message_id": uuid.uuid4(), "state": CallState.UNKNOWN}
+    ExternalCall.objects.create(**call, updated_at=timezone.now() - hours(2))
+    client = browse("view")
+    for alert_age, level in ((hours(3), "warning"), (hours(1), "error")):
+        outbox_settings(ALERT_AGE=alert_age)
+        advice = client.get(DASHBOARD).context["advice"]
+        assert [each.level for each in advice if each.is_of_calls] == [level]
+
+
 def test_a_message_that_is_due_for_too_long_is_told(browse, outbox_settings):
     relay()
     make(Status.PENDING, available_at=timezone.now() - timedelta(minutes=4))

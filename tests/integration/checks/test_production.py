@@ -7,13 +7,14 @@ from datetime import timedelta
 import pytest
 from celery import Celery, current_app
 from django.db import connections, transaction
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from kombu import Exchange, Queue
 
 from django_outbox import enqueue
 from django_outbox.celery.task import ConsumerTask
 from django_outbox.event_types.registry import event_type, forget_event_type
-from django_outbox.models import OutboxMessage, RelayProcess
+from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
 from tests.conftest import EVERY_DATABASE
 
 RUNNING = {"deploy": True, "databases": ["default"]}
@@ -239,3 +240,9 @@ def test_nothing_is_asked_of_a_database_that_is_not_named(database, only):
     assert not only("W020", deploy=True)
     assert not only("W020", databases=["default"])
     assert not only("W020", deploy=True, databases=["sqlite"])
+
+
+def test_calls_are_not_read_since_they_may_be_in_a_database_that_is_not_named(database, only):
+    with CaptureQueriesContext(connections["default"]) as queries:
+        assert only("W020", **RUNNING)
+    assert not [each for each in queries if ExternalCall._meta.db_table in each["sql"]]
