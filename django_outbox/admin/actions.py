@@ -25,7 +25,7 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.lists import find, query_string, selection_in
+from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import OutboxMessageQuerySet
@@ -228,7 +228,7 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
     if last is None:
         last = among.aggregate(last=Max("id"))["last"] or 0
     conditions = (action.takes_now, Q(id__lte=last))
-    found = find(chosen.selection, among, *conditions, most=MOST, seconds=SECONDS)
+    found = chosen.selection.find(*conditions, among=among, most=MOST, seconds=SECONDS)
     end = found.looked_to or min(last, (found.selection.before or last + 1) - 1)
     chosen = Chosen((), found.selection, end, chosen.has_rest or end < last)
     return Preview(chosen, Counter(match.topic for match in found.matches))

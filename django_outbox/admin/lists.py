@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, cast
 
@@ -10,15 +9,13 @@ from django import forms
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import ValidationError
 from django.core.paginator import Paginator
-from django.db.models import Q
 from django.http import HttpRequest, QueryDict
 from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.models import OutboxMessageQuerySet, Status
-from django_outbox.operations.search import Match, rows_of_time
-from django_outbox.operations.selection import Selection
+from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.operations.selection import FoundMessages, Selection
 from django_outbox.operations.states import MessageState, with_state
 from django_outbox.operations.stats import COUNTED
 from django_outbox.routing import pattern_regex
@@ -172,75 +169,7 @@ def _as_input(moment: datetime | None) -> str:
     return "" if moment is None else local(moment).strftime("%Y-%m-%dT%H:%M:%S")
 
 
-# Searching within the time limit of a request.
-
-
-@dataclass(slots=True)
-class FoundMessages:
-    """The result of a search with a time limit."""
-
-    selection: Selection
-    """The selection that was searched."""
-    matches: list[Match]
-    looked_to: int | None
-    """The last row that was looked at, where others may come behind it; None: all were."""
-
-
-def find(
-    selection: Selection, among: OutboxMessageQuerySet, *conditions: Q, **limits: Any
-) -> FoundMessages:
-    """Look for the selected messages that meet the conditions, as long as there is time.
-
-    Where that ends before anything is found, and a time of creation is given, it goes on among the
-    messages of that time.
-    """
-    found = _find(selection, among, conditions, limits)
-    is_given_time = selection.since or selection.until
-    if found.looked_to is None or found.matches or not is_given_time or _is_part(selection):
-        return found
-    after, before = rows_of_time(among.db, selection.since, selection.until)
-    return _find(replace(selection, after=after, before=before or 0), among, conditions, limits)
-
-
-def _find(
-    selection: Selection,
-    among: OutboxMessageQuerySet,
-    conditions: tuple[Q, ...],
-    limits: dict[str, Any],
-) -> FoundMessages:
-    found = FoundMessages(selection, [], None)
-    for batch in selection.search(*conditions, among=among).batches(**limits):
-        found.matches += batch.matches
-        found.looked_to = batch.looked_to
-    return found
-
-
-def _is_part(selection: Selection) -> bool:
-    return bool(selection.after or selection.before)
-
-
-def _is_indexed(selection: Selection) -> bool:
-    """Whether an index serves the whole selection, so that it can be counted and paginated directly."""
-    return not (
-        selection.topics
-        or selection.error
-        or selection.since
-        or selection.until
-        or selection.aggregate_id
-        or selection.correlation_id
-        or selection.state in (MessageState.BLOCKED, MessageState.OTHER_KIND)
-        or _is_part(selection)
-    )
-
-
-def _order(selection: Selection) -> tuple[str, ...]:
-    """The ordering of the index that serves the list: the newest first, except for pending messages."""
-    if selection.state is None or selection.index_tags:
-        return ("-id",)
-    columns = (*selection.state.index_order, "id")
-    if selection.state.status is Status.PENDING:
-        return columns
-    return tuple(f"-{column}" for column in columns)
+# The list of messages.
 
 
 class Keys(list[int]):
@@ -277,10 +206,11 @@ class MessageList(ChangeList):
         messages = cast("OutboxMessageQuerySet", self.root_queryset)
         if selection is None:
             return messages.none()
-        if _is_indexed(selection):
-            return selection.messages(messages).order_by(*_order(selection))
-        limits = {"newest_first": True, "most": COUNTED, "seconds": SECONDS}
-        self.found = find(selection, messages, **limits)
+        if selection.is_indexed:
+            return selection.messages(messages).order_by(*selection.index_order)
+        self.found = selection.find(
+            among=messages, newest_first=True, most=COUNTED, seconds=SECONDS
+        )
         if self.found.looked_to is None and self.found.selection is not selection:
             self.found.looked_to = self.found.selection.after or None
         return messages  # of which get_results takes a page of what was found

@@ -124,11 +124,10 @@ def _by_aggregate_or_correlation(
         Selection(aggregate_id=text),
         Selection(correlation_id=text),
     ):
-        search = selection.search(among=among)
-        for batch in search.batches(newest_first=True, most=1, seconds=SECONDS):
-            if batch.matches:
-                return selection
-        is_complete &= batch.looked_to is None
+        found = selection.find(among=among, newest_first=True, most=1, seconds=SECONDS)
+        if found.matches:
+            return selection
+        is_complete &= found.looked_to is None
     if not is_complete:
         told = _("More messages are pending than there was time to look through: one may be there.")
         admin.message_user(request, told, messages.WARNING)
@@ -147,8 +146,8 @@ def _by_person(
         # Names the keyring and the key, never the value.
         admin.message_user(request, str(error), messages.ERROR)
         return None
-    found = tags and among.filter(index_tag__in=tags).exists()
-    return Selection(index_tags=tuple(tags)) if found else None
+    selection = Selection(index_tags=tuple(tags))
+    return selection if tags and selection.messages(among).exists() else None
 
 
 # The timeline of one message, from its columns and the admin log.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import reduce
 from operator import or_
@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.search import IndexRows, Search
+from django_outbox.operations.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.states import MessageState
 from django_outbox.routing import pattern_regex
 from django_outbox.times import with_zone
@@ -25,6 +25,17 @@ from django_outbox.times import with_zone
 def every_message() -> OutboxMessageQuerySet:
     """All messages, in the database that they are written to: no replica lags behind here."""
     return OutboxMessage.objects.using(outbox_alias())
+
+
+@dataclass(slots=True)
+class FoundMessages:
+    """The result of a search with a time limit."""
+
+    selection: Selection
+    """The selection that was searched."""
+    matches: list[Match]
+    looked_to: int | None
+    """The last row that was looked at, where others may come behind it; None: all were."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +72,32 @@ class Selection:
             found = found.filter(status__in=self.statuses)
         return found if self.state is None else self.state.messages(found)
 
+    @property
+    def is_indexed(self) -> bool:
+        """Whether an index serves the whole selection, so that ``messages`` can be counted and paginated."""
+        return not (
+            self.topics
+            or self.error
+            or self.since
+            or self.until
+            or self.aggregate_type
+            or self.aggregate_id
+            or self.correlation_id
+            or self.state in (MessageState.BLOCKED, MessageState.OTHER_KIND)
+            or self.after
+            or self.before
+        )
+
+    @property
+    def index_order(self) -> tuple[str, ...]:
+        """The ordering of the index that serves the selection: the newest first, except for pending messages."""
+        if self.state is None or self.index_tags:
+            return ("-id",)
+        columns = (*self.state.index_order, "id")
+        if self.state.status is Status.PENDING:
+            return columns
+        return tuple(f"-{column}" for column in columns)
+
     def search(
         self,
         *conditions: Q,
@@ -70,15 +107,44 @@ class Selection:
     ) -> Search:
         """A search for the selected messages that meet the conditions, whatever lies in the table.
 
-        ``is_tried`` says that these take no pending message that was never tried.
+        ``is_tried`` says that the conditions exclude pending messages that were never tried.
         """
         among = every_message() if among is None else among
         wanted = self.messages(among).filter(*conditions)
         sources = self._sources(among, is_tried=is_tried)
         return Search(wanted, sources, self.after, self.before or None, on_progress)
 
+    def find(
+        self,
+        *conditions: Q,
+        among: OutboxMessageQuerySet,
+        most: int,
+        seconds: float,
+        newest_first: bool = False,
+    ) -> FoundMessages:
+        """Search for up to ``most`` messages, beginning no query after ``seconds``.
+
+        Where time runs out before the first match and ``since`` or ``until`` is given, a second search covers
+        the rows of that period.
+        """
+
+        def run(selection: Selection) -> FoundMessages:
+            found = FoundMessages(selection, [], None)
+            search = selection.search(*conditions, among=among)
+            for batch in search.batches(newest_first=newest_first, most=most, seconds=seconds):
+                found.matches += batch.matches
+                found.looked_to = batch.looked_to
+            return found
+
+        found = run(self)
+        can_narrow = (self.since or self.until) and not (self.after or self.before)
+        if found.matches or found.looked_to is None or not can_narrow:
+            return found
+        after, before = rows_of_time(among.db, self.since, self.until)
+        return run(replace(self, after=after, before=before or 0))
+
     def parts(self) -> Iterator[tuple[str, str, str]]:
-        """Each filter that is given: its name, what it is for people, and its value. Of a person no value."""
+        """Each filter that is given: its name, label and value. A person's value is left out."""
         if self.state is not None:
             yield "state", _("state"), str(self.state.label)
         if self.statuses:
