@@ -221,9 +221,11 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
     """What the action would do now."""
     if chosen.selection is None:
         named = among.filter(pk__in=chosen.ids)
-        topics = Counter(named.filter(action.takes_now).values_list("topic", flat=True))
-        in_flight = named.in_flight().count()
-        return Preview(chosen, topics, in_flight, named.count() - in_flight - topics.total())
+        # Leases are read once: one may begin or end between two statements.
+        in_flight = list(named.in_flight().values_list("pk", flat=True))
+        free = named.exclude(pk__in=in_flight)
+        topics = Counter(free.filter(action.action.takes).values_list("topic", flat=True))
+        return Preview(chosen, topics, len(in_flight), free.count() - topics.total())
     last = chosen.up_to
     if last is None:
         last = among.aggregate(last=Max("id"))["last"] or 0

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import shlex
+import uuid
 from dataclasses import replace
 from typing import Any
 
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.core.management import call_command
-from django.db import connections
+from django.db import connection, connections
 from django.utils import timezone
 
-from django_outbox.admin.actions import ACTIONS
+from django_outbox.admin.actions import ACTIONS, Chosen, preview
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.changes import Action, Changed
 from tests.conftest import EVERY_DATABASE
@@ -324,3 +325,19 @@ def test_what_no_longer_matches_when_its_turn_comes_is_left_alone(browse, monkey
     monkeypatch.setitem(ACTIONS, "discard", replace(discard, action=action))
     confirm(client, "discard", page)
     assert statuses(*dead) == [Status.DISCARDED, Status.PENDING]
+
+
+def test_a_message_that_is_claimed_during_the_preview_is_counted_once(database):
+    chosen, messages = Chosen((make(Status.PENDING).pk,)), OutboxMessage.objects.all()
+    statements = []
+
+    def claim_before_the_second(execute, sql, *arguments):
+        statements.append(sql)
+        if len(statements) == 2:
+            later = timezone.now() + hours(1)
+            messages.update(attempts=1, lease_token=uuid.uuid4(), lease_expires_at=later)
+        return execute(sql, *arguments)
+
+    with connection.execute_wrapper(claim_before_the_second):
+        seen = preview(ACTIONS["discard"], chosen, messages)
+    assert (seen.number, seen.in_flight, seen.others) == (1, 0, 0)
