@@ -187,10 +187,11 @@ def throughput(
 
     Where published rows are deleted at settle (``"published": 0``), nothing does.
     """
+    connection = connections[messages.db]
     rows = messages.published().order_by("-published_at")
     columns = ("created_at", "available_at", "attempts", "last_error", "kind", "published_at")
     sample = [
-        (as_moment(published_at, connections[rows.db]), _wait(published_at, *times))
+        (as_moment(published_at, connection), _wait(published_at, *times))
         for *times, published_at in rows.values_list(*columns)[:SAMPLE]
     ]
     if not sample:
@@ -223,15 +224,14 @@ def _wait(
 def _per_minute(
     latest_first: OutboxMessageQuerySet, sampled: list[datetime], now: datetime
 ) -> float:
-    number: int = sum(moment > now - _MINUTE for moment in sampled)
-    if number < SAMPLE:
-        return number
+    if len(sampled) < SAMPLE or sampled[-1] <= now - _MINUTE:
+        return sum(now - _MINUTE < moment <= now for moment in sampled)
     # The last minute has more than the sample.
     connection = connections[latest_first.db]
-    since = as_parameter(now - _MINUTE, connection)
-    recent = latest_first.filter(published_at__gt=since)[:MOST_PUBLISHED]
+    since, until = as_parameter(now - _MINUTE, connection), as_parameter(now, connection)
+    recent = latest_first.filter(published_at__gt=since, published_at__lte=until)[:MOST_PUBLISHED]
     found = recent.aggregate(number=CountOf("*"), since=Min("published_at"))
-    number = found["number"]
+    number: int = found["number"]
     if number < MOST_PUBLISHED:
         return number
     # And more than are counted: over the time that these span.
@@ -265,17 +265,18 @@ def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple
     rows = (
         messages.published()
         .filter(published_at__gte=as_parameter(first, connection))
+        .filter(published_at__lte=as_parameter(now, connection))
         .order_by("-published_at")
         .annotate(minute=TruncMinute("published_at", tzinfo=UTC))
     )
     groups = database_for(messages.db).grouped(
-        rows.values("minute")[:MOST_PUBLISHED], by=("minute",), oldest="minute", most=MINUTES + 1
+        rows.values("minute")[:MOST_PUBLISHED], by=("minute",), oldest="minute", most=MINUTES
     )
     found = {as_moment(group.oldest, connection): group.number for group in groups}
     if sum(found.values()) >= MOST_PUBLISHED:
         # The oldest minute was not counted to its end.
-        first = min(found) + timedelta(minutes=1)
-    minutes = max((present - first) // timedelta(minutes=1), 0) + 1
+        first = min(found) + _MINUTE
+    minutes = max((present - first) // _MINUTE, 0) + 1
     begins = (present - timedelta(minutes=ago) for ago in reversed(range(minutes)))
     return tuple(Minute(moment, found.get(moment, 0)) for moment in begins)
 

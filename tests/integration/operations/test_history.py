@@ -65,3 +65,15 @@ def test_the_rate_is_that_of_the_minute_before_the_statistics_were_taken(
     taken_at = read_clock("default") - timedelta(minutes=2)
     published(taken_at, 0, 0, 0, 2)
     assert stats.throughput(OutboxMessage.objects.all(), taken_at)[0] == 3
+
+
+@everywhere
+def test_what_is_published_after_the_statistics_were_taken_is_not_counted(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(stats, "MOST_PUBLISHED", 3)
+    taken_at = read_clock("default") - timedelta(minutes=2)
+    assert published(taken_at, -1, -1, 0, 1)[-3:] == [0, 1, 1]
+    assert stats.throughput(OutboxMessage.objects.all(), taken_at)[0] == 1
+    monkeypatch.setattr(stats, "SAMPLE", 2)
+    assert stats.throughput(OutboxMessage.objects.all(), taken_at)[0] == 1
