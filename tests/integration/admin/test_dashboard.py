@@ -111,22 +111,20 @@ def test_nothing_is_stuck_is_not_said_where_something_is(browse, capsys):
     RelayProcess.objects.filter(pk=killed.pk).update(seen_at=timezone.now() - 9 * minutes)
     for _ in range(28):
         call = {"consumer": "payments", "message_id": uuid.uuid4(), "state": CallState.UNKNOWN}
-        ExternalCall.objects.create(**call, updated_at=timezone.now() - 20 * minutes)
+        ExternalCall.objects.create(**call, updated_at=timezone.now() - hours(20))
     client = browse("view", "view_externalcall")
     page = client.get(DASHBOARD)
     assert "Nothing is stuck" not in text_of(page)
-    assert "28 calls to other systems have no known outcome, the oldest for 20 min" in text_of(page)
+    assert "28 calls to other systems have no known outcome, the oldest for 20 h" in text_of(page)
     assert "The relay killed:1 has vanished" in text_of(page)
     [calls] = re.findall(r'href="([^"]+)">See which<', page.content.decode())
     assert client.get(calls).context["cl"].result_count == 28
 
-    with pytest.raises(
-        CommandError, match=r"The outcome of a call .* unknown for 20 min"
-    ) as raised:
+    with pytest.raises(CommandError, match=r"The outcome of a call .* unknown for 20 h") as raised:
         call_command("outbox_stats", "--max-age", "15m")
     assert raised.value.returncode == 2
     said = " ".join(capsys.readouterr().out.split())
-    assert "28 to other systems without a known outcome, the oldest for 20 min" in said
+    assert "28 to other systems without a known outcome, the oldest for 20 h" in said
     assert "killed:1 vanished" in said
 
     health = HealthView.as_view()(RequestFactory().get("/"))
@@ -137,7 +135,7 @@ def test_nothing_is_stuck_is_not_said_where_something_is(browse, capsys):
     registry.register(OutboxCollector())
     assert registry.get_sample_value("django_outbox_calls_unresolved") == 28
     assert registry.get_sample_value("django_outbox_relays_missing") == 1
-    assert registry.get_sample_value("django_outbox_oldest_unresolved_call_seconds") >= 1_200
+    assert registry.get_sample_value("django_outbox_oldest_unresolved_call_seconds") >= 72_000
 
 
 def test_an_unresolved_call_is_a_warning_until_it_exceeds_the_alert_age(browse, outbox_settings):
@@ -152,17 +150,18 @@ def test_an_unresolved_call_is_a_warning_until_it_exceeds_the_alert_age(browse, 
 
 def test_a_message_that_is_due_for_too_long_is_told(browse, outbox_settings):
     relay()
-    make(Status.PENDING, available_at=timezone.now() - timedelta(minutes=4))
+    outbox_settings(ALERT_AGE=hours(5))
+    make(Status.PENDING, available_at=timezone.now() - hours(4))
     client = browse("view")
     assert "has waited for" not in text_of(client.get(DASHBOARD))
-    outbox_settings(ALERT_AGE=timedelta(minutes=3))
-    assert "The oldest due message has waited for 4 min" in text_of(client.get(DASHBOARD))
+    outbox_settings(ALERT_AGE=hours(3))
+    assert "The oldest due message has waited for 4 h" in text_of(client.get(DASHBOARD))
 
 
 def waiting(status=Status.PENDING, **fields: Any) -> OutboxMessage:
-    """One that has been due for an hour, or was tried an hour ago, of an aggregate of its own."""
+    """One that has been due for a day, or was tried a day ago, of an aggregate of its own."""
     aggregate = {"aggregate_type": "invoice", "aggregate_id": "7"}
-    return make(status, **{"available_at": timezone.now() - hours(1), **aggregate, **fields})
+    return make(status, **{"available_at": timezone.now() - hours(24), **aggregate, **fields})
 
 
 @everywhere
@@ -176,7 +175,7 @@ def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_set
     client = browse("view")
     with CaptureQueriesContext(connection) as queries:
         page = client.get(DASHBOARD)
-    assert "has waited for 1 h, behind one that failed. See that one" in text_of(page)
+    assert "has waited for 1 d, behind one that failed. See that one" in text_of(page)
     assert f'href="{LIST}{failed.pk}/change/"' in page.content.decode()
     assert "do not keep up" not in text_of(page)
     assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 10
@@ -202,7 +201,7 @@ def test_what_waits_for_a_message_in_flight_is_the_relays_to_send(browse):
     in_flight(aggregate_type="invoice", aggregate_id="7")
     waiting()
     shown = text_of(browse("view").get(DASHBOARD))
-    assert "has waited for 1 h. The relays do not keep up" in shown
+    assert "has waited for 1 d. The relays do not keep up" in shown
     assert "waits for an earlier one" not in shown
 
 

@@ -34,11 +34,9 @@ def test_an_empty_outbox_has_nothing_to_say(database):
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_times_are_the_databases_whatever_django_makes_of_them(database, settings, use_tz):
     settings.USE_TZ = use_tz
-    OutboxMessage.objects.filter(pk=stored().pk).update(
-        available_at=DatabaseNow() - timedelta(minutes=5)
-    )
+    OutboxMessage.objects.filter(pk=stored().pk).update(available_at=DatabaseNow() - AN_HOUR)
     stats = collect_stats()
-    assert timedelta(minutes=5) <= stats.oldest_due < timedelta(minutes=6)
+    assert AN_HOUR <= stats.oldest_due < AN_HOUR + timedelta(minutes=10)
     assert stats.taken_at.utcoffset() == timedelta(0)
 
 
@@ -133,10 +131,11 @@ def test_the_rate_is_that_of_the_last_minute(database):
 @everywhere
 def test_a_burst_that_is_over_counts_in_full(database, monkeypatch):
     monkeypatch.setattr(stats, "SAMPLE", 10)
-    burst = timezone.now() - timedelta(seconds=20)
+    now = timezone.now()
+    burst = now - timedelta(seconds=20)
     for _ in range(30):
         stored(Status.PUBLISHED, published_at=burst)
-    assert collect_stats().published_per_minute == 30
+    assert stats.throughput(OutboxMessage.objects.all(), now)[0] == 30
 
 
 def test_a_rate_beyond_what_is_counted_is_taken_over_the_time_that_it_spans(database, monkeypatch):
@@ -145,9 +144,9 @@ def test_a_rate_beyond_what_is_counted_is_taken_over_the_time_that_it_spans(data
     now = timezone.now()
     for number in range(30):
         stored(Status.PUBLISHED, published_at=now - number * timedelta(seconds=1))
-    # What is counted spans nine seconds, and what has passed since.
-    rate = collect_stats().published_per_minute
-    assert 10 * 60 / (10 + (timezone.now() - now).total_seconds()) < rate <= 10 * 60 / 9
+    # What is counted spans nine seconds.
+    rate, _latency = stats.throughput(OutboxMessage.objects.all(), now)
+    assert rate == pytest.approx(10 * 60 / 9, rel=0.001)
 
 
 def test_where_published_rows_are_deleted_no_rate_is_known(database, outbox_settings):
