@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from django_outbox.admin.dashboard import bars
+from django_outbox.operations import states
 from django_outbox.operations.states import EXPLANATIONS, explain
 from django_outbox.operations.stats import Count, Minute
 from django_outbox.templatetags.outbox_admin import outbox_count
@@ -54,7 +55,7 @@ def test_a_chart_says_in_words_what_it_shows() -> None:
 def test_what_is_explained_is_what_is_written(pattern: str) -> None:
     """Each alternative stands in the code that writes it, or is a word of the broker's own."""
     code = "\n".join(
-        path.read_text("utf-8") for path in ROOT.rglob("*.py") if path.name != "explanations.py"
+        path.read_text("utf-8") for path in ROOT.rglob("*.py") if path != Path(states.__file__)
     )
     brokers_own = {"NOT_FOUND", "ACCESS_REFUSED", "PRECONDITION_FAILED", "too large"}
     for alternative in pattern.removeprefix("^").split("|"):
