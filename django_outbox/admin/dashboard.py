@@ -23,7 +23,6 @@ from django.utils.translation import ngettext
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import query_string
-from django_outbox.models import Status
 from django_outbox.operations.changes import REQUEUE
 from django_outbox.operations.selection import Selection, every_message
 from django_outbox.operations.states import MessageState, blocking_the_oldest, explain
@@ -310,11 +309,10 @@ def _respond(
 
 
 def _failure(stats: Stats, group: FailureGroup) -> dict[str, Any]:
-    state = MessageState.DEAD if group.status == Status.DEAD else MessageState.RETRYING
-    selection = Selection(state=state, topics=(group.topic,), error=group.error)
+    selection = Selection(state=group.state, topics=(group.topic,), error=group.error)
     return {
         "group": group,
-        "state": state,
+        "state": group.state,
         "age": in_words(stats.taken_at - group.oldest),
         "explanation": explain(group.error),
         "link": query_string(selection),

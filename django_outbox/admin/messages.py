@@ -30,12 +30,7 @@ from django_outbox.admin.actions import ACTIONS, MessageAction
 from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import SECONDS, MessageList, query_string, split_aggregate
-from django_outbox.admin.payload import (
-    has_personal,
-    masked_html,
-    pretty,
-    revealed_html,
-)
+from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.registry import all_event_types
@@ -175,10 +170,9 @@ def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[Timeli
             message.created_at, _("Enqueued"), _("committed with its business transaction")
         )
     ]
-    past += [
-        TimelineEntry(entry.action_time, entry.get_change_message(), _by(entry), "person")
-        for entry in reversed(entries)
-    ]
+    for entry in reversed(entries):
+        by = _("by %(user)s") % {"user": entry.user.get_username()}
+        past.append(TimelineEntry(entry.action_time, entry.get_change_message(), by, "person"))
     if message.kind == Kind.DEBEZIUM:
         detail = _("Debezium publishes it, as soon as it has read the database's log so far")
         past.append(TimelineEntry(message.published_at, _("For Debezium"), detail))
@@ -187,7 +181,7 @@ def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[Timeli
         detail = _("the broker confirmed it, %(time)s after it was enqueued") % {"time": waited}
         past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
     past.sort(key=lambda event: event.at or clock)
-    return [*past, *_attempts(message), *_now(message, clock)]
+    return [*past, *_attempts(message), *_present_state(message, clock)]
 
 
 def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
@@ -198,7 +192,7 @@ def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
         yield TimelineEntry(None, title, by, "bad" if message.last_error else "")
 
 
-def _now(message: OutboxMessage, clock: datetime) -> Iterator[TimelineEntry]:
+def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[TimelineEntry]:
     due = message.available_at
     match state_of(message):
         case MessageState.IN_FLIGHT:
@@ -239,17 +233,13 @@ def _now(message: OutboxMessage, clock: datetime) -> Iterator[TimelineEntry]:
             pass
 
 
-def _by(entry: LogEntry) -> str:
-    return _("by %(user)s") % {"user": entry.user.get_username()}
-
-
 # The page of one message: its timeline, its payload with personal members masked, and what blocks it.
 
 #: The states in which something can be done about the last error.
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
 
 
-def read(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
+def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
     """One message with payload and headers, or None. The arguments of a task's call are left out."""
     try:
         pk = int(object_id)
@@ -263,7 +253,7 @@ def read(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | Non
     return message
 
 
-def respond(
+def _message_page(
     admin: OutboxMessageAdmin,
     request: HttpRequest,
     message: OutboxMessage,
@@ -309,11 +299,11 @@ def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResp
         return HttpResponseRedirect(admin.page_address(pk))
     if not admin.may(request, "reveal"):
         raise PermissionDenied
-    message = read(admin.get_queryset(request), str(pk))
+    message = _read_message(admin.get_queryset(request), str(pk))
     if message is None:
         raise Http404
     audit_rows(request, [message], _("Personal data revealed"))
-    return respond(admin, request, message, {}, revealed=True)
+    return _message_page(admin, request, message, {}, revealed=True)
 
 
 def _aggregate_query(message: OutboxMessage) -> str:
@@ -340,7 +330,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         css = {"all": ["django_outbox/admin.css"]}
         js = ["django_outbox/dashboard.js"]
 
-    # What is shown ----------------------------------------------------------------------------------
+    # Views.
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         """The change list whose queries are capped."""
@@ -374,11 +364,11 @@ class OutboxMessageAdmin(MessagesAdmin):
         """The page of one message."""
         if request.method not in {"GET", "HEAD"} or not self.has_view_permission(request):
             raise PermissionDenied
-        message = read(self.get_queryset(request), unquote(object_id))
+        message = _read_message(self.get_queryset(request), unquote(object_id))
         if message is None:
             self.message_user(request, _("There is no such message."), messages.WARNING)
             return HttpResponseRedirect(self.list_address())
-        return respond(self, request, message, extra_context or {})
+        return _message_page(self, request, message, extra_context or {})
 
     def get_urls(self) -> list[URLPattern]:
         """Django's URLs, preceded by those of the dashboard, dead letters, search, actions and reveal."""
@@ -392,7 +382,7 @@ class OutboxMessageAdmin(MessagesAdmin):
             *super().get_urls(),
         ]
 
-    # Who may what -----------------------------------------------------------------------------------
+    # Permissions.
 
     def actions_on(self, request: HttpRequest, state: MessageState | None) -> list[MessageAction]:
         """What the user may do to messages of this state."""
@@ -414,7 +404,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         """Django calls this for the admin action that names the permission."""
         return self.may(request, "replay")
 
-    # Columns ----------------------------------------------------------------------------------------
+    # Columns.
 
     @admin.display(description=gettext_lazy("message"))
     def topic_and_id(self, message: OutboxMessage) -> SafeString:
@@ -464,7 +454,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         text = message.last_error
         return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
 
-    # Actions on what is selected -----------------------------------------------------------------------
+    # Actions on the selected rows.
 
     @admin.action(description=gettext_lazy("Requeue selected…"), permissions=["requeue"])
     def requeue_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:

@@ -19,9 +19,7 @@ from django.utils.html import escape, format_html
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption.conf import (
-    keyring_if_configured,
-)
+from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.encryption.crypto import WRAPPER, is_wrapper, member_kid
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
@@ -48,7 +46,7 @@ def has_personal(topic: str, payload: Any) -> bool:
 
 
 def pretty(value: Any) -> str:
-    """JSON with an indent of two, cut off where a browser would choke on it."""
+    """JSON with an indent of two, cut off after ``SHOWN`` characters."""
     text = json.dumps(value, indent=2, ensure_ascii=False, cls=DjangoJSONEncoder)
     return text if len(text) <= SHOWN else f"{text[:SHOWN]}\n…"
 

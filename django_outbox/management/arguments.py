@@ -140,7 +140,7 @@ def add_message_ids(group: ArgumentParser | _ArgumentGroup, text: str) -> None:
 
 
 def not_empty(text: str) -> str:
-    """For ``add_argument(type=…)``."""
+    """Text that is not blank. For ``add_argument(type=…)``."""
     # Mostly a variable of a script that was not set: without the filter everything else would match.
     if not text.strip():
         raise ArgumentTypeError("is empty: give a value, or leave it out")
@@ -148,7 +148,7 @@ def not_empty(text: str) -> str:
 
 
 def topic_pattern(text: str) -> str:
-    """For ``add_argument(type=…)``."""
+    """A topic pattern, as in routes. For ``add_argument(type=…)``."""
     try:
         pattern_regex(text.strip())
     except ValueError as error:
@@ -164,7 +164,7 @@ def _aggregate(text: str) -> str:
 
 
 def message_id(text: str) -> UUID:
-    """For ``add_argument(type=…)``."""
+    """A UUID, also in quotes or with a comma. For ``add_argument(type=…)``."""
     try:
         return UUID(text.strip().strip(",;\"'"))
     except ValueError:

@@ -90,7 +90,8 @@ class ArchiveInUse:
 
     def keep(self, rows: QuerySet[OutboxMessage]) -> list[int]:
         """Hand the rows over; returns their ids. Raises ``ArchiveFailed``, whatever the archive raises."""
-        found = _as_stored(rows)
+        with_text = rows.annotate(stored_payload=Cast("payload", TextField())).order_by("id")
+        found: list[Any] = list(with_text.values("id", *_COLUMNS, "stored_payload"))
         ids = [row.pop("id") for row in found]
         try:
             if found and inspect.iscoroutine(returned := self._keep([*map(_archived, found)])):
@@ -142,11 +143,6 @@ def parts_by_size(sizes: Iterable[tuple[int, int]], most: int) -> Iterator[list[
 
 _COLUMNS = tuple(each.name for each in fields(ArchivedMessage) if each.name != "payload")
 _TIMES = ("created_at", "available_at", "published_at")
-
-
-def _as_stored(rows: QuerySet[OutboxMessage]) -> list[dict[str, Any]]:
-    with_text = rows.annotate(stored_payload=Cast("payload", TextField())).order_by("id")
-    return list(with_text.values("id", *_COLUMNS, "stored_payload"))
 
 
 def _archived(row: dict[str, Any]) -> ArchivedMessage:

@@ -8,6 +8,7 @@ stays deleted when it is interrupted. Where there is an archive, messages go the
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
@@ -87,7 +88,7 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
     """
     ends = None if max_seconds is None else monotonic() + max_seconds
     archive = configured_archive()
-    counts: dict[str, int] = {}
+    counts = Counter[str]()
     others_at_work, is_complete, partitions = False, True, 0
     dropped = _NONE
     try:
@@ -106,12 +107,12 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
                         # What goes with its month is not deleted row by row.
                         is_message = rows.due.model is OutboxMessage
                         due = rows.due.exclude(dropped) if is_message else rows.due
-                        _count(counts, rows, due.count())
+                        counts[rows.name] += due.count()
                     else:
                         is_complete &= _delete(rows, chunk, ends, counts)
     finally:
         if not dry_run:
-            tell_pruned(counts)
+            tell_pruned(dict(counts))
     return Pruned(
         **counts, partitions=partitions, others_at_work=others_at_work, is_complete=is_complete
     )
@@ -210,18 +211,14 @@ def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
     return {f"{column}__lt": DatabaseNow() - age}
 
 
-def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: dict[str, int]) -> bool:
+def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]) -> bool:
     """Delete what is due, chunk by chunk. False: time was up before all of it was gone."""
     while ends is None or monotonic() < ends:
         gone, may_find_more = _delete_chunk(rows, chunk)
-        _count(counts, rows, gone)
+        counts[rows.name] += gone
         if gone == 0 or not may_find_more:
             return True
     return False
-
-
-def _count(counts: dict[str, int], rows: _DueRows, number: int) -> None:
-    counts[rows.name] = counts.get(rows.name, 0) + number
 
 
 def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:

@@ -24,7 +24,6 @@ from django_outbox.models import (
     OutboxMessage,
     OutboxMessageQuerySet,
     RelayProcess,
-    Status,
 )
 from django_outbox.operations.calls import unresolved_calls
 from django_outbox.operations.dead_letters import count_dead_letters
@@ -105,7 +104,7 @@ def _estimates(states: Mapping[str, _Query]) -> dict[str, Count]:
     }
 
 
-# What is wrong, by kind: dead and retrying messages grouped by the head of their last error, and topic.
+# Failures: dead and retrying messages grouped by the head of their last error, and topic.
 
 #: Groups that are listed, and characters of an error that tell them apart.
 GROUPS = 20
@@ -121,8 +120,8 @@ class FailureGroup:
     error: str
     """The beginning of the last error; empty for those whose relay never came back to say."""
     topic: str
-    status: Status
-    """Dead, or pending: those that are still retried, or that a relay tries right now."""
+    state: MessageState
+    """Dead or retrying."""
     count: int
     oldest: datetime
     """When the oldest of them was enqueued."""
@@ -157,13 +156,11 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
         since = as_moment(oldest, connection)
         if known := merged.get((error, topic)):
             count, since = count + known.count, min(since, known.oldest)
-        merged[error, topic] = FailureGroup(
-            error, topic, state.status, count, since, looked_at >= GROUPED
-        )
+        merged[error, topic] = FailureGroup(error, topic, state, count, since, looked_at >= GROUPED)
     yield from merged.values()
 
 
-# How fast messages go out, and how long they take, from the last ones that did.
+# Throughput and latency, from the last published messages.
 
 #: Published messages whose latency is looked at, the last ones first.
 SAMPLE = 1_000
@@ -183,9 +180,9 @@ class Latency:
 def throughput(
     messages: OutboxMessageQuerySet, now: datetime
 ) -> tuple[float | None, Latency | None]:
-    """Messages published in a minute, and the latency of the last ones; None where nothing tells.
+    """Messages published in a minute, and the latency of the last ones; None where unknown.
 
-    Where published rows are deleted at settle (``"published": 0``), nothing does.
+    Where published rows are deleted at settle (``"published": 0``), both are unknown.
     """
     connection = connections[messages.db]
     rows = messages.published().order_by("-published_at")
@@ -304,7 +301,7 @@ class RelaySeen:
     open_breakers: Mapping[str, str] = field(default_factory=dict)
     """Publishers whose broker takes no messages, with the reason."""
     open_since: Mapping[str, datetime] = field(default_factory=dict)
-    """Since when, by the relay's own clock."""
+    """When each of these breakers opened, by the relay's own clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,9 +330,9 @@ class Stats:
     failures: tuple[FailureGroup, ...]
     """Dead and retrying messages by what is wrong, the largest groups first."""
     relays: tuple[RelaySeen, ...]
-    """Those of the last day, the last seen first."""
+    """The relays of the last day, the last seen first."""
     calls: OpenCalls
-    """Of the consumers of this project."""
+    """The unresolved calls of this project's consumers."""
     dead_letters: Mapping[str, int | None] = field(default_factory=dict)
     """What this project's consumers gave up, by the queue that holds it; None where the broker does not say.
     Only ``with_dead_letters`` asks."""
@@ -394,7 +391,7 @@ class Stats:
                 {
                     "error": group.error,
                     "topic": group.topic,
-                    "status": group.status,
+                    "status": group.state.status,
                     "count": group.count,
                     "is_estimate": group.is_estimate,
                     "oldest": group.oldest.isoformat(),
@@ -444,7 +441,7 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
 
 
 def _open_calls(now: datetime) -> OpenCalls:
-    """Of every database that this project's consumers are known to write to."""
+    """The unresolved calls of every database that this project's consumers are known to write to."""
     number, oldest = 0, None
     for calls in unresolved_calls():
         _now, its_number, updated_at = database_for(calls.db).answers(

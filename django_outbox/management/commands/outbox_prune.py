@@ -7,11 +7,8 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-from django_outbox.management.arguments import (
-    database_errors_in_words,
-    outbox_errors_in_words,
-)
-from django_outbox.operations.prune import Pruned, prune
+from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
+from django_outbox.operations.prune import prune
 
 
 class Command(BaseCommand):
@@ -29,7 +26,12 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         with outbox_errors_in_words():
             pruned = prune(max_seconds=options["max_seconds"], dry_run=options["dry_run"])
-        self.stdout.write(_report(pruned, "Due" if options["dry_run"] else "Deleted"))
+        verb = "Due" if options["dry_run"] else "Deleted"
+        self.stdout.write(
+            f"{verb}: {pruned.published} published, {pruned.discarded} discarded, {pruned.dead} dead;"
+            f" {pruned.processed} inbox rows, {pruned.external_calls} external calls,"
+            f" {pruned.responses} stored responses, {pruned.task_runs} results of tasks."
+        )
         if pruned.partitions:
             verb = "are done with" if options["dry_run"] else "were dropped"
             self.stdout.write(f"Whole months that {verb}: {pruned.partitions}.")
@@ -37,11 +39,3 @@ class Command(BaseCommand):
             self.stderr.write("Another pruner is at work; its database was left to it.")
         if not pruned.is_complete:
             self.stderr.write("Time was up: more is due.")
-
-
-def _report(pruned: Pruned, verb: str) -> str:
-    return (
-        f"{verb}: {pruned.published} published, {pruned.discarded} discarded, {pruned.dead} dead;"
-        f" {pruned.processed} inbox rows, {pruned.external_calls} external calls,"
-        f" {pruned.responses} stored responses, {pruned.task_runs} results of tasks."
-    )

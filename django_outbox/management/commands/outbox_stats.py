@@ -117,9 +117,8 @@ def _head(stats: Stats) -> Iterator[str]:
         yield f"                the oldest for {in_words(stats.calls.oldest)}: see outbox_calls"
     for queue, number in stats.dead_letters.items():
         if number is None:
-            yield f"  dead letters  unknown: RabbitMQ does not tell how many are in {queue}"[
-                :_WIDTH
-            ]
+            line = f"  dead letters  unknown: RabbitMQ does not tell how many are in {queue}"
+            yield line[:_WIDTH]
         elif number:
             yield f"  dead letters  {number:,} in {queue}: see outbox_dead_letters"[:_WIDTH]
 
@@ -148,8 +147,7 @@ def _failures(stats: Stats) -> Iterator[str]:
 
 def _failure(group: FailureGroup) -> Iterator[str]:
     number = f"{group.count:,}{'+' if group.is_estimate else ''}"
-    state = "dead" if group.status == "dead" else "retrying"
-    yield f"{number:>14}  {state:<10}  {group.topic}"[:_WIDTH]
+    yield f"{number:>14}  {group.state:<10}  {group.topic}"[:_WIDTH]
     error = group.error or "no relay came back to say why"
     yield " " * 16 + textwrap.shorten(error, _WIDTH - 16, placeholder=" …")
 

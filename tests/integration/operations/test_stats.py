@@ -86,7 +86,9 @@ def test_failures_are_grouped_by_what_is_wrong(database):
     stored(Status.DEAD, last_error="nack", topic="invoice.paid")
     backing_off(last_error="no confirm within 20 s")
     lapsed()
-    found = {(each.error, each.topic, str(each.status)): each for each in collect_stats().failures}
+    found = {
+        (each.error, each.topic, str(each.state.status)): each for each in collect_stats().failures
+    }
     assert {key: each.count for key, each in found.items()} == {
         ("nack", "invoice.issued", "dead"): 4,
         ("nack", "invoice.paid", "dead"): 1,
