@@ -12,8 +12,10 @@ from typing import Any, TypeAlias
 from django.core import checks
 from django.core.checks import CheckMessage
 
+from django_outbox.celery import checks as celery
 from django_outbox.checks import databases, settings
 from django_outbox.conf import settings_problems
+from django_outbox.rabbitmq import checks as rabbitmq
 
 __all__ = ["register_checks"]
 
@@ -34,9 +36,10 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     settings.check_routes,
     settings.check_source,
     settings.check_topics,
-    settings.check_celery_calls,
     settings.check_topology,
     settings.check_debezium,
+    celery.check_calls,
+    rabbitmq.check_partitions,
     databases.check_database,
     databases.check_business_models,
 )
@@ -46,7 +49,8 @@ _FOR_DEPLOYMENT: tuple[_Check, ...] = (
     settings.check_retention,
     settings.check_source_is_set,
     settings.check_seen_in_cache,
-    settings.check_dead_letters,
+    celery.check_dead_letters,
+    rabbitmq.check_dead_letters,
 )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -246,9 +245,6 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
     except ImproperlyConfiguredOutbox as error:
         yield unusable_topology(str(error))
         return
-    for queue in planned.queues:
-        if queue.is_ordered and not queue.has_buckets:
-            yield too_many_partitions(queue.name, queue.partitions)
     about = {
         Gap.CONSUMER: queue_without_consumer,
         Gap.CONSUMER_OF_TOPIC: topic_without_consumer,
@@ -290,15 +286,6 @@ def topic_without_consumer(problem: str, hint: str) -> checks.Warning:
 
 def consumer_without_queue(problem: str, hint: str) -> checks.Warning:
     return checks.Warning(problem, hint=hint, id="django_outbox.W018")
-
-
-def too_many_partitions(queue: str, number: int) -> checks.Warning:
-    return checks.Warning(
-        f"The queue {queue!r} has {number} partitions. Above 64, a restart of RabbitMQ may give an aggregate"
-        " another one, where its next event overtakes those that wait.",
-        hint="Make it 64 at most, or let the partitions run empty before such a restart.",
-        id="django_outbox.W031",
-    )
 
 
 def unusable_topology(problem: str) -> checks.Warning:
@@ -360,40 +347,6 @@ def _named(topics: Sequence[str]) -> str:
     return f"Events of {', '.join(map(repr, topics[:5]))}{more}"
 
 
-# Calls of Celery's tasks that go through the outbox.
-
-
-def check_celery_calls(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Relays know the app whose calls are rows, and nothing at the call needs the broker."""
-    settings = outbox_settings()
-    routes = settings.routes.of_kind(Kind.CELERY_TASK).routes
-    if not routes and getattr(django_settings, "OUTBOX", {}).get("CELERY"):
-        yield no_celery_app()
-    for route in routes:
-        conf = settings.publishers[route.publisher].options["APP"].conf
-        if str(conf.result_backend or "").startswith("rpc"):
-            yield results_need_the_broker()
-
-
-def no_celery_app() -> checks.Warning:
-    return checks.Warning(
-        "OUTBOX['CELERY'] is set, but no Celery app sends its calls through the outbox here: a relay of"
-        " this project would leave them alone.",
-        hint="Make the app an OutboxCelery, and import it in the project's __init__.py, as Celery's guide"
-        " for Django says.",
-        id="django_outbox.W040",
-    )
-
-
-def results_need_the_broker() -> checks.Warning:
-    return checks.Warning(
-        "Celery's result_backend is rpc://: a call whose result is not ignored needs the broker at once,"
-        " and fails while that is away.",
-        hint="Keep results elsewhere, or ignore those that nobody reads: task_ignore_result = True.",
-        id="django_outbox.W041",
-    )
-
-
 # Django's own tasks.
 
 
@@ -440,7 +393,6 @@ _NOT_SHARED = (
     "django.core.cache.backends.locmem.LocMemCache",
     "django.core.cache.backends.dummy.DummyCache",
 )
-_DEAD_LETTERS = "x-dead-letter-exchange"
 
 
 def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -478,33 +430,6 @@ def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
     backend = django_settings.CACHES.get(consumers.cache, {}).get("BACKEND", "")
     if consumers.seen_in == "cache" and backend in _NOT_SHARED:
         yield cache_not_shared(consumers.cache, backend)
-
-
-def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
-    """What a consumer rejects is kept: its queue has a dead-letter exchange.
-
-    Looks at ``OUTBOX["TOPOLOGY"]`` and at the queues of the Celery app, where one is loaded; the broker is
-    not asked. ``outbox_consume`` asks it whenever it starts.
-    """
-    # Imported at use: whoever only enqueues loads no broker's library.
-    from django_outbox.rabbitmq.topology import Queue, topology
-
-    try:
-        planned = topology()
-    except ImproperlyConfiguredOutbox:
-        return  # outbox_topology and outbox_consume say what is wrong
-    names = {name for queue in planned.queues for name in queue.names}
-    for item in planned.items():
-        if isinstance(item, Queue) and item.name in names and not item.arguments[_DEAD_LETTERS]:
-            yield no_dead_letters(f"OUTBOX['TOPOLOGY'] gives the queue {item.name!r}")
-    if "celery" in sys.modules:
-        from django_outbox.celery.worker import queues_of_tasks
-
-        for task, queue, arguments in queues_of_tasks():
-            if queue not in names and not arguments.get(_DEAD_LETTERS):
-                yield no_dead_letters(
-                    f"The consumer task {task!r} reads the queue {queue!r}, which has"
-                )
 
 
 def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
@@ -547,13 +472,4 @@ def cache_not_shared(alias: str, backend: str) -> checks.Warning:
         f" {backend.rsplit('.', 1)[1]}: every process remembers for itself, or nothing at all.",
         hint="Name a cache that all consumers share, or keep it in the 'table'.",
         id="django_outbox.W026",
-    )
-
-
-def no_dead_letters(whose: str) -> checks.Warning:
-    return checks.Warning(
-        f"{whose} no dead-letter exchange: RabbitMQ throws away what is rejected.",
-        hint="Describe the queue in OUTBOX['TOPOLOGY'] and make it by outbox_topology, or give it"
-        f" the argument {_DEAD_LETTERS!r}.",
-        id="django_outbox.W025",
     )

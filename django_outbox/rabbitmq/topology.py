@@ -177,7 +177,7 @@ class Topology:
         yield Queue(queue.dead_letter_queue, _dead_letter_arguments(queue))
         yield Binding(self.dead_letter_exchange, queue.dead_letter_queue, queue.name)
         for name in queue.names:
-            yield Queue(name, self._arguments(queue))
+            yield Queue(name, self.arguments_of(queue))
         for delay, name in queue.wait_queues:
             yield Queue(name, _wait_arguments(queue, delay))
         if not queue.partitions:
@@ -203,7 +203,8 @@ class Topology:
         for pattern in queue.patterns:
             yield Binding(self.exchange, entrance, pattern, to_exchange=True)
 
-    def _arguments(self, queue: WorkQueue) -> dict[str, Any]:
+    def arguments_of(self, queue: WorkQueue) -> dict[str, Any]:
+        """The arguments with which a work queue, or each of its partitions, is declared."""
         arguments: dict[str, Any] = {
             "x-queue-type": queue.kind,
             "x-dead-letter-exchange": self.dead_letter_exchange,

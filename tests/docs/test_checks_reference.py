@@ -13,8 +13,8 @@ ID = re.compile(r"django_outbox\.[EWI]\d{3}")
 
 IN_CODE = Counter(
     found
-    for source in (ROOT / "django_outbox/checks").glob("*.py")
-    for found in re.findall(r'id="(django_outbox\.\w+)"', source.read_text())
+    for source in (ROOT / "django_outbox").rglob("*.py")
+    for found in re.findall(r'\bid="(django_outbox\.\w+)"', source.read_text())
 )
 REFERENCE = (ROOT / "docs/reference/checks.md").read_text()
 

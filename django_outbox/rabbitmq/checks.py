@@ -1,0 +1,62 @@
+"""System checks of ``OUTBOX["TOPOLOGY"]``. Every process imports this module, so importing it loads no pika."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from django.core import checks
+from django.core.checks import CheckMessage
+
+from django_outbox.conf import outbox_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+
+if TYPE_CHECKING:
+    from django_outbox.rabbitmq.topology import Topology
+
+DEAD_LETTER_ARGUMENT: Final = "x-dead-letter-exchange"
+
+
+def valid_topology() -> Topology | None:
+    """The configured topology; None where it is wrong, which ``check_topology`` reports."""
+    from django_outbox.rabbitmq.topology import topology
+
+    try:
+        return topology()
+    except ImproperlyConfiguredOutbox:
+        return None
+
+
+def check_partitions(**kwargs: Any) -> Iterator[CheckMessage]:
+    """An aggregate keeps its partition when RabbitMQ restarts."""
+    if outbox_settings().topology and (planned := valid_topology()):
+        for queue in planned.queues:
+            if queue.is_ordered and not queue.has_buckets:
+                yield too_many_partitions(queue.name, queue.partitions)
+
+
+def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Each work queue has a dead-letter exchange, as the settings describe it: the broker is not asked."""
+    if planned := valid_topology():
+        for queue in planned.queues:
+            if not planned.arguments_of(queue)[DEAD_LETTER_ARGUMENT]:
+                for name in queue.names:
+                    yield no_dead_letters(f"OUTBOX['TOPOLOGY'] gives the queue {name!r}")
+
+
+def too_many_partitions(queue: str, number: int) -> checks.Warning:
+    return checks.Warning(
+        f"The queue {queue!r} has {number} partitions. Above 64, a restart of RabbitMQ may give an aggregate"
+        " another one, where its next event overtakes those that wait.",
+        hint="Make it 64 at most, or let the partitions run empty before such a restart.",
+        id="django_outbox.W031",
+    )
+
+
+def no_dead_letters(whose: str) -> checks.Warning:
+    return checks.Warning(
+        f"{whose} no dead-letter exchange: RabbitMQ throws away what is rejected.",
+        hint="Describe the queue in OUTBOX['TOPOLOGY'] and make it by outbox_topology, or give it"
+        f" the argument {DEAD_LETTER_ARGUMENT!r}.",
+        id="django_outbox.W025",
+    )
