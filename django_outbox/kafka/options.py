@@ -8,15 +8,9 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
-from django_outbox.publishers.options import (
-    OptionReader,
-    Problem,
-    WrongOption,
-    queues_by_name,
-    seconds,
-    text,
-    whole,
-)
+from django_outbox.conf import Problem, SettingsReader, WrongValue, text
+from django_outbox.consumers.queues import queues_by_name
+from django_outbox.publishers.options import seconds, whole
 from django_outbox.routing import matches, overlap, pattern_regex
 
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
@@ -141,7 +135,7 @@ def read_options(
     alias: str, options: Mapping[str, Any]
 ) -> tuple[KafkaOptions | None, list[Problem]]:
     """The options in force, or None and all that is wrong with them as (problem, hint)."""
-    reader = OptionReader(options, f"OUTBOX['PUBLISHERS'][{alias!r}]")
+    reader = SettingsReader(options, f"OUTBOX['PUBLISHERS'][{alias!r}]")
     nothing: Mapping[str, Any] = {}
     read = KafkaOptions(
         servers=reader.read("SERVERS", _servers, (), required=_SERVERS_HINT),
@@ -161,24 +155,24 @@ def read_options(
 def _servers(value: Any) -> tuple[str, ...]:
     servers = [value] if isinstance(value, str) else value
     if not isinstance(servers, Sequence) or isinstance(servers, bytes) or not servers:
-        raise WrongOption("must be a server or a list of servers.", _SERVERS_HINT)
+        raise WrongValue("must be a server or a list of servers.", _SERVERS_HINT)
     for server in servers:
         if not isinstance(server, str) or not server or "/" in server or "," in server:
-            raise WrongOption("must name servers as host:port, without a scheme.", _SERVERS_HINT)
+            raise WrongValue("must name servers as host:port, without a scheme.", _SERVERS_HINT)
     return tuple(servers)
 
 
 def _topics(value: Any) -> Mapping[str, str]:
     topics = {"#": value} if isinstance(value, str) else value
     if not isinstance(topics, Mapping) or not topics:
-        raise WrongOption("must be a Kafka topic, or a dict of them.", _TOPICS_HINT)
+        raise WrongValue("must be a Kafka topic, or a dict of them.", _TOPICS_HINT)
     for pattern, kafka_topic in topics.items():
         try:
             pattern_regex(pattern if isinstance(pattern, str) else "")
         except ValueError as error:
-            raise WrongOption(f"is wrong: {error}", _TOPICS_HINT) from None
+            raise WrongValue(f"is wrong: {error}", _TOPICS_HINT) from None
         if not isinstance(kafka_topic, str) or not _KAFKA_TOPIC.match(kafka_topic):
-            raise WrongOption(
+            raise WrongValue(
                 f"has no usable Kafka topic for {pattern!r}.",
                 "Letters, digits, '.', '_' and '-', at most 249 of them.",
             )
@@ -187,17 +181,17 @@ def _topics(value: Any) -> Mapping[str, str]:
 
 def _config(value: Any) -> Mapping[str, Any]:
     if not isinstance(value, Mapping):
-        raise WrongOption('must be a dict of properties: {"security.protocol": "SASL_SSL", …}.')
+        raise WrongValue('must be a dict of properties: {"security.protocol": "SASL_SSL", …}.')
     for name in value:
         if name in _OWN:
-            raise WrongOption(f"must not hold {name!r}: {_OWN[name]}.")
+            raise WrongValue(f"must not hold {name!r}: {_OWN[name]}.")
     return dict(value)
 
 
 def _queue_name(value: Any) -> str:
     name = text(value)
     if not _KAFKA_TOPIC.match(name) or len(name) > 249 - _LONGEST_SUFFIX:
-        raise WrongOption(
+        raise WrongValue(
             "has a name that no Kafka topic can have.",
             f"Letters, digits, '.', '_' and '-', at most {249 - _LONGEST_SUFFIX} of them.",
         )

@@ -11,12 +11,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
 
+from django_outbox.conf import Problem
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions, read_options
 from django_outbox.kafka.records import to_kafka
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
-from django_outbox.publishers.options import Problem
 
 if TYPE_CHECKING:
     from django_outbox.kafka.client import Client, Sending

@@ -15,12 +15,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from django_outbox.conf import outbox_settings
-from django_outbox.consumers.queues import ConsumedQueue
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    outbox_settings,
+)
+from django_outbox.consumers.queues import ConsumedQueue, read_queue
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.options import KafkaOptions, read_options
-from django_outbox.publishers.options import OptionReader, Problem, read_queue
 from django_outbox.publishers.registry import publisher_class
 
 #: Letters wait for a person. Kafka deletes after seven days unless it is told otherwise.
@@ -103,7 +106,7 @@ def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
 
 def read_group(alias: str, options: KafkaOptions, name: str) -> tuple[GroupQueue, list[Problem]]:
     """The queue, and all that is wrong with its options as (problem, hint)."""
-    reader = OptionReader(options.queues.get(name, {}), f"{where(alias)}['QUEUES'][{name!r}]")
+    reader = SettingsReader(options.queues.get(name, {}), f"{where(alias)}['QUEUES'][{name!r}]")
     read = read_queue(name, reader, ())
     reader.find_unknown()
     if not read["patterns"]:

@@ -17,8 +17,14 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 import pika
 
-from django_outbox.conf import unknown_key
-from django_outbox.publishers.options import OptionReader, Problem, WrongOption, seconds, text
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    WrongValue,
+    text,
+    unknown_key,
+)
+from django_outbox.publishers.options import seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +157,7 @@ def read_connection_options(
     ``where`` names the place in the settings: ``OUTBOX['PUBLISHERS']['default']``. Keys that are not
     in ``CONNECTION_KEYS`` are the caller's to judge.
     """
-    reader = OptionReader(options, where)
+    reader = SettingsReader(options, where)
     defaults = ConnectionOptions(())
     read = ConnectionOptions(
         addresses=reader.read("URL", _addresses, (), required=_URL_HINT),
@@ -176,7 +182,7 @@ def read_connection_options(
 def _addresses(value: Any) -> tuple[Address, ...]:
     urls = [value] if isinstance(value, str) else value
     if not isinstance(urls, Sequence) or isinstance(urls, bytes) or not urls:
-        raise WrongOption("must be a URL or a list of URLs.", _URL_HINT)
+        raise WrongValue("must be a URL or a list of URLs.", _URL_HINT)
     return tuple(_address(url) for url in urls)
 
 
@@ -186,13 +192,13 @@ def _address(url: Any) -> Address:
         parts = urlsplit(url) if isinstance(url, str) else None
         port = parts.port if parts else None
     except ValueError:
-        raise WrongOption("is no URL: host and port cannot be told apart.", _URL_HINT) from None
+        raise WrongValue("is no URL: host and port cannot be told apart.", _URL_HINT) from None
     if parts is None or parts.scheme not in {"amqp", "amqps"}:
-        raise WrongOption("must begin with amqp:// or amqps://.", _URL_HINT)
+        raise WrongValue("must begin with amqp:// or amqps://.", _URL_HINT)
     if not parts.hostname:
-        raise WrongOption("names no host.", _URL_HINT)
+        raise WrongValue("names no host.", _URL_HINT)
     if (parts.username is None) != (parts.password is None):
-        raise WrongOption("needs both a user name and a password, or neither.", _URL_HINT)
+        raise WrongValue("needs both a user name and a password, or neither.", _URL_HINT)
     tls = parts.scheme == "amqps"
     return Address(
         host=parts.hostname,
@@ -208,7 +214,7 @@ def _address(url: Any) -> Address:
 def _virtual_host(parts: SplitResult) -> str:
     path = parts.path.removeprefix("/")
     if "/" in path or parts.fragment:
-        raise WrongOption("has more than a virtual host behind the port.", _URL_HINT)
+        raise WrongValue("has more than a virtual host behind the port.", _URL_HINT)
     return unquote(path) or "/"
 
 
@@ -216,20 +222,20 @@ def _query(parts: SplitResult) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in parse_qsl(parts.query, keep_blank_values=True):
         if name not in _QUERY_KEYS:
-            raise WrongOption(
+            raise WrongValue(
                 "has a parameter that is not known.",
                 f"Known parameters: {', '.join(_QUERY_KEYS)}; everything else is an option.",
             )
         try:
             found[name] = _heartbeat(int(value)) if name == "heartbeat" else seconds(float(value))
-        except (ValueError, WrongOption):
-            raise WrongOption(f"has a parameter {name!r} that is not a usable number.") from None
+        except (ValueError, WrongValue):
+            raise WrongValue(f"has a parameter {name!r} that is not a usable number.") from None
     return found
 
 
 def _heartbeat(value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= 65_535:
-        raise WrongOption(
+        raise WrongValue(
             "must be a whole number of seconds from 1 to 65,535.",
             "Without heartbeats a dead connection looks alive until something is published.",
         )
@@ -238,29 +244,29 @@ def _heartbeat(value: Any) -> int:
 
 def _properties(value: Any) -> dict[str, Any]:
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
-        raise WrongOption('must be a dict of client properties: {"product": "billing"}.')
+        raise WrongValue('must be a dict of client properties: {"product": "billing"}.')
     return dict(value)
 
 
 def _tls(value: Any) -> TlsOptions:
     if not isinstance(value, Mapping):
-        raise WrongOption('must be a dict: {"ca": "/path/ca.pem"}.')
+        raise WrongValue('must be a dict: {"ca": "/path/ca.pem"}.')
     for name in value:
         if name not in _TLS_KEYS:
             problem, hint = unknown_key("TLS", name, _TLS_KEYS)
-            raise WrongOption(f"is wrong: {problem}", hint)
+            raise WrongValue(f"is wrong: {problem}", hint)
     verify = value.get("verify", True)
     if not isinstance(verify, bool):
-        raise WrongOption("['verify'] must be True or False.")
+        raise WrongValue("['verify'] must be True or False.")
     files = {name: _file(name, value.get(name)) for name in ("ca", "cert", "key")}
     if files["key"] and not files["cert"]:
-        raise WrongOption("has a key without a cert.", "Both make the client's certificate.")
+        raise WrongValue("has a key without a cert.", "Both make the client's certificate.")
     server_hostname = value.get("server_hostname")
     tls = TlsOptions(**files, verify=verify, server_hostname=server_hostname)
     try:
         tls.context()
     except (OSError, ssl.SSLError) as error:
-        raise WrongOption(
+        raise WrongValue(
             f"cannot be used: {type(error).__name__}.",
             "ca, cert and key are PEM files; the key has no passphrase and belongs to the cert.",
         ) from None
@@ -271,5 +277,5 @@ def _file(name: str, value: Any) -> str | None:
     if value is None:
         return None
     if not isinstance(value, (str, os.PathLike)) or not os.path.isfile(value):  # noqa: PTH113 - any path-like
-        raise WrongOption(f"[{name!r}] is not a file that can be read.")
+        raise WrongValue(f"[{name!r}] is not a file that can be read.")
     return os.fspath(value)

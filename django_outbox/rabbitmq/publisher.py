@@ -23,10 +23,11 @@ from uuid import UUID, uuid4
 from pika import exceptions, spec
 
 from django_outbox.amqp import SHORT_STRING_BYTES
+from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, text
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
-from django_outbox.publishers.options import OptionReader, Problem, WrongOption, flag, seconds, text
+from django_outbox.publishers.options import seconds
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.frames import Outgoing, encoded_properties, publish_frames, utf8
 from django_outbox.rabbitmq.options import (
@@ -619,7 +620,7 @@ def read_options(alias: str, options: Mapping[str, Any]) -> tuple[RabbitMQOption
     """The options in force, and all that is wrong with them as (problem, hint)."""
     where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
     connection, problems = read_connection_options(options, where)
-    reader = OptionReader(options, where)
+    reader = SettingsReader(options, where)
     reader.find_unknown(OPTIONS)
     read = RabbitMQOptions(
         connection or ConnectionOptions(()),
@@ -635,5 +636,5 @@ def read_options(alias: str, options: Mapping[str, Any]) -> tuple[RabbitMQOption
 def _exchange(value: Any) -> str:
     name = text(value)
     if len(name.encode(errors="replace")) > SHORT_STRING_BYTES:
-        raise WrongOption(f"is longer than {SHORT_STRING_BYTES} bytes.")
+        raise WrongValue(f"is longer than {SHORT_STRING_BYTES} bytes.")
     return name

@@ -28,18 +28,23 @@ from urllib.parse import urlsplit
 from pika import exceptions
 
 from django_outbox.amqp import BUCKETS
-from django_outbox.conf import outbox_settings
-from django_outbox.consumers.queues import BrokerUnavailable, ConsumedQueue, Finding, State
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.publishers.options import (
-    OptionReader,
+from django_outbox.conf import (
     Problem,
-    WrongOption,
+    SettingsReader,
+    WrongValue,
+    outbox_settings,
+    text,
+)
+from django_outbox.consumers.queues import (
+    BrokerUnavailable,
+    ConsumedQueue,
+    Finding,
+    State,
     queues_by_name,
     read_queue,
-    text,
-    whole,
 )
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.publishers.options import whole
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal, why_lost
 from django_outbox.rabbitmq.options import (
     CONNECTION_KEYS,
@@ -308,7 +313,7 @@ def read_topology(
     """
     if not isinstance(raw, Mapping):
         return Topology(), [(f"{WHERE} must be a dict.", 'Write {"QUEUES": {"ledger": {…}}}.')]
-    reader = OptionReader(raw, WHERE)
+    reader = SettingsReader(raw, WHERE)
     exchange = reader.read("EXCHANGE", _name, published_to)
     dead = reader.read("DEAD_LETTER_EXCHANGE", _name, f"{exchange}.dead")
     none: Mapping[str, Mapping[str, Any]] = {}
@@ -336,7 +341,7 @@ def _published_to(publisher: str) -> str:
     config = outbox_settings().publishers.get(publisher or "default")
     try:
         return _name(config.options["EXCHANGE"]) if config else DEFAULT_EXCHANGE
-    except (KeyError, WrongOption):
+    except (KeyError, WrongValue):
         return DEFAULT_EXCHANGE
 
 
@@ -345,7 +350,7 @@ def _connecting(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_queue(name: str, options: Mapping[str, Any]) -> tuple[WorkQueue, list[Problem]]:
-    reader = OptionReader(options, f"{WHERE}['QUEUES'][{name!r}]")
+    reader = SettingsReader(options, f"{WHERE}['QUEUES'][{name!r}]")
     defaults = WorkQueue(name)
     queue = WorkQueue(
         **read_queue(name, reader, defaults.retry_delays),
@@ -361,13 +366,13 @@ def _read_queue(name: str, options: Mapping[str, Any]) -> tuple[WorkQueue, list[
 def _name(value: Any) -> str:
     name = text(value)
     if len(name.encode()) > 200 or name.startswith("amq."):
-        raise WrongOption("must be at most 200 bytes long and must not begin with 'amq.'.")
+        raise WrongValue("must be at most 200 bytes long and must not begin with 'amq.'.")
     return name
 
 
 def _names(value: Any) -> tuple[str, ...]:
     if isinstance(value, str) or not isinstance(value, Sequence):
-        raise WrongOption('must be a list of names of queues: ["celery.dead"].')
+        raise WrongValue('must be a list of names of queues: ["celery.dead"].')
     return tuple(text(name) for name in value)
 
 
@@ -378,7 +383,7 @@ def _http_url(value: Any) -> str:
     except ValueError:
         is_url = False
     if not is_url:
-        raise WrongOption("must be http:// or https:// with a host and a port.")
+        raise WrongValue("must be http:// or https:// with a host and a port.")
     return text(value)
 
 
@@ -387,12 +392,12 @@ def _kind(value: Any) -> Literal["quorum", "classic"]:
         return "quorum"
     if value == "classic":
         return "classic"
-    raise WrongOption("must be 'quorum' or 'classic'.")
+    raise WrongValue("must be 'quorum' or 'classic'.")
 
 
 def _arguments(value: Any) -> Mapping[str, Any]:
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
-        raise WrongOption('must be a dict of queue arguments: {"x-max-length": 100000}.')
+        raise WrongValue('must be a dict of queue arguments: {"x-max-length": 100000}.')
     return dict(value)
 
 
