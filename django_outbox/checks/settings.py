@@ -23,15 +23,23 @@ from django_outbox.conf import (
 )
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.capturing import log_class
 from django_outbox.encryption.conf import DEFAULT, INDEX, encryption_settings
 from django_outbox.encryption.conf import settings_problems as encryption_problems
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.schemas import CompiledSchema
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.operations.archive import configured_archive
+from django_outbox.operations.debezium import connector_target
+from django_outbox.operations.topics import Gap, all_bindings, dead_ends
 from django_outbox.policies import PublisherConfig
 from django_outbox.publishers.base import Publisher
-from django_outbox.publishers.registry import lease_problems, make_publisher, publisher_class
+from django_outbox.publishers.registry import (
+    all_brokers,
+    lease_problems,
+    make_publisher,
+    publisher_class,
+)
 from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind
 
 # ``settings.OUTBOX``, its publishers, its routes and its archive.
@@ -208,11 +216,7 @@ def check_debezium(**kwargs: Any) -> Iterator[CheckMessage]:
         or alias not in connections.settings
     ):
         return
-    # Imported at use: whoever only enqueues loads no broker's library.
-    from django_outbox.databases.capturing import log_class
-    from django_outbox.operations.debezium import destination
-
-    for needed in (partial(log_class, alias), destination):
+    for needed in (partial(log_class, alias), connector_target):
         try:
             needed()
         except ImproperlyConfiguredOutbox as error:
@@ -232,16 +236,11 @@ def nothing_for_debezium(problem: str) -> checks.Warning:
 def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
     """The configured topology is valid, and leads events to consumers."""
     settings = outbox_settings()
-    is_on_kafka = any("QUEUES" in each.options for each in settings.publishers.values())
-    if not (settings.topology or is_on_kafka) or registry_problems():
-        return
-    # Imported at use: whoever only enqueues loads no broker's library.
-    from django_outbox.kafka.queues import group_queues
-    from django_outbox.operations.topics import Gap, dead_ends
-    from django_outbox.rabbitmq.topology import topology
-
+    in_publishers = any("QUEUES" in each.options for each in settings.publishers.values())
+    if not (settings.topology or in_publishers) or registry_problems():
+        return  # before any broker's library is loaded
     try:
-        planned, _ = topology(), group_queues()
+        queues = [queue for broker in all_brokers() for queue in broker.queues()]
     except ImproperlyConfiguredOutbox as error:
         yield unusable_topology(str(error))
         return
@@ -250,7 +249,7 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
         Gap.CONSUMER_OF_TOPIC: topic_without_consumer,
         Gap.QUEUE_OF_CONSUMER: consumer_without_queue,
     }
-    for found in dead_ends(planned) if planned.queues or is_on_kafka else ():
+    for found in dead_ends(all_bindings()) if queues or in_publishers else ():
         if found.gap in about:
             yield about[found.gap](found.text, found.hint)
 

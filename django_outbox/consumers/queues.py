@@ -6,12 +6,12 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from enum import Enum, auto
-from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
+from typing import Any, NamedTuple, TypedDict
 
 from django_outbox.conf import SettingsReader, WrongValue, pattern_list, text
 from django_outbox.consumers.registry import Consumer, consumer_named
 from django_outbox.exceptions import OutboxError
+from django_outbox.routing import matches
 
 
 class Wait(NamedTuple):
@@ -71,6 +71,14 @@ class ConsumedQueue:
         if not self.consumers:
             return tuple(consumers)
         return tuple(each for each in consumers if each.name in self.consumers)
+
+
+def binding_matches(key: str, topic: str) -> bool:
+    """Whether the binding's key covers the topic. Others may have bound what is no pattern of ours."""
+    try:
+        return matches(key, topic)
+    except ValueError:
+        return key == topic
 
 
 # The settings.
@@ -145,47 +153,3 @@ def _delays(value: Any) -> tuple[int, ...]:
     if list(value) != sorted(set(value)):
         raise WrongValue("must be ascending, each delay once.")
     return tuple(value)
-
-
-# Queues and what is around them are made once, by hand or by ``outbox_topology``.
-
-Item = TypeVar("Item", covariant=True)
-
-
-class State(Enum):
-    """What was found out about one item, or done about it."""
-
-    EXISTS = auto()
-    """It is there as asked for."""
-    CREATED = auto()
-    """It was not there and is now."""
-    MISSING = auto()
-    """It is not there; only with ``dry_run``, which creates nothing."""
-    BOUND = auto()
-    """The binding is there now; AMQP does not tell whether it was before."""
-    UNKNOWN = auto()
-    """A binding, with ``dry_run``: AMQP has no way to ask for one."""
-    CONFLICT = auto()
-    """It is there with other properties. It was left as it is."""
-    REFUSED = auto()
-    """The broker does not let it be made."""
-    KEPT = auto()
-    """It works as an earlier version made it, and cannot be changed while it is in use."""
-
-
-@dataclass(frozen=True, slots=True)
-class Finding(Generic[Item]):
-    """One item and what became of it."""
-
-    item: Item
-    state: State
-    reason: str = ""
-
-    @property
-    def is_bad(self) -> bool:
-        """Whether somebody has to act."""
-        return self.state in {State.CONFLICT, State.REFUSED}
-
-
-class BrokerUnavailable(OutboxError):
-    """No connection to the broker could be made, or it was lost. What was declared before stays."""

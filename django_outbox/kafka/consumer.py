@@ -49,7 +49,6 @@ from django_outbox.consumers.receiver import (
     Received,
     Receiver,
     Stop,
-    consumers_of,
     log_given_up,
     readable,
     refuse_too_large,
@@ -67,7 +66,7 @@ from django_outbox.kafka.publisher import (
     UNROUTABLE,
     in_words,
 )
-from django_outbox.kafka.queues import GroupQueue, clusters, queue_of, where
+from django_outbox.kafka.queues import GroupQueue
 from django_outbox.kafka.records import PREFIX, KafkaRecord, from_kafka, properties_of
 from django_outbox.log_repeats import counting_repeats
 from django_outbox.messages import Message
@@ -137,32 +136,6 @@ class Delivery(NamedTuple):
     def is_lost(self) -> bool:
         """Whether the partition was taken away: who has it now gets the record as well."""
         return not self.partition.is_ours
-
-
-def make_receiver(
-    alias: str,
-    queues: Sequence[str],
-    names: Sequence[str],
-    prefetch: int,
-    on_turn: Callable[[], object],
-) -> GroupReceiver:
-    """What receives from the queue, for the named consumers or for all, as the publisher's options say.
-
-    Raises ``ImproperlyConfiguredOutbox`` where something is wrong, ``UnknownConsumer`` for a name without one.
-    """
-    if len(queues) != 1:
-        raise ImproperlyConfiguredOutbox(
-            "On Kafka a queue is a consumer group, and a process belongs to one: start a process for each"
-            " --queue."
-        )
-    if not 1 <= prefetch <= 10_000_000:
-        raise ImproperlyConfiguredOutbox("The prefetch must be between 1 and 10,000,000.")
-    alias = alias or "default"
-    options = clusters()[alias]
-    queue = queue_of(alias, options, queues[0])
-    return GroupReceiver(
-        options, queue, consumers_of([queue], names, where(alias)), where(alias), prefetch, on_turn
-    )
 
 
 class GroupReceiver(Receiver[Delivery]):
@@ -538,14 +511,10 @@ class GroupReceiver(Receiver[Delivery]):
     def _advice(self, problem: str) -> str:
         queue = self._queue
         return (
-            f"Kafka at {self._servers}: {problem}. The topics of the queue {queue.name!r} are made by manage.py"
-            f" outbox_topology. outbox_consume has to be allowed to read {', '.join(queue.topics)}, to read the"
-            f" group {queue.name!r}, and to write to {queue.dead_letter_queue!r}."
+            f"Kafka at {self._options.address}: {problem}. The topics of the queue {queue.name!r} are made by"
+            f" manage.py outbox_topology. outbox_consume has to be allowed to read {', '.join(queue.topics)}, to"
+            f" read the group {queue.name!r}, and to write to {queue.dead_letter_queue!r}."
         )
-
-    @property
-    def _servers(self) -> str:
-        return " or ".join(self._options.servers)
 
     def _probe(self) -> None:
         """Ask the brokers whether they are there. The client connects to them again by itself."""
@@ -561,7 +530,7 @@ class GroupReceiver(Receiver[Delivery]):
         self._outages += 1
         delay = retry_delay(self._outages, outbox_settings().outage).total_seconds()
         errors = dict.fromkeys(in_words(each) for each in (error, self._last_error) if each)
-        reason = f"Kafka at {self._servers}: {', '.join(errors)}"
+        reason = f"Kafka at {self._options.address}: {', '.join(errors)}"
         logger.warning(
             "Receiving ended: %s. Connecting again in %.1f s.",
             reason,

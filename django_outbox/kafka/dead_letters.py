@@ -18,14 +18,14 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 from django_outbox.amqp import OWN_PREFIX
 from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit, letter_of, text_of
 from django_outbox.consumers.headers import ROUTING_KEY
-from django_outbox.consumers.queues import BrokerUnavailable
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.kafka.client import Client, Handshakes, Sending
 from django_outbox.kafka.consumer import LEFT_AT, AssignedPartition, Delivery, copy_of
 from django_outbox.kafka.options import KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, UNROUTABLE, in_words
-from django_outbox.kafka.queues import GroupQueue, queue_of
+from django_outbox.kafka.queues import GroupQueue
 from django_outbox.kafka.records import KafkaRecord, properties_of
+from django_outbox.publishers.broker import BrokerUnavailable
 
 #: On notes: partition and offset of the letter that is done with.
 DONE: Final = f"{OWN_PREFIX}done"
@@ -55,9 +55,8 @@ class KafkaDeadLetters:
     Two who change the same letters at a time may both requeue one: its consumers notice.
     """
 
-    def __init__(self, alias: str, options: KafkaOptions) -> None:
-        """Raises ``ImproperlyConfiguredOutbox``. Connects to nothing."""
-        self._queues = {name: queue_of(alias, options, name) for name in options.queues}
+    def __init__(self, queues: Sequence[GroupQueue], options: KafkaOptions) -> None:
+        self._queues = {queue.name: queue for queue in queues}
         self._options = options
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
@@ -180,8 +179,7 @@ class KafkaDeadLetters:
         except KafkaException as error:
             reason = in_words(handshakes.cause_of(error, client))
             if visit is None or not visit.seen:
-                servers = " or ".join(self._options.servers)
-                raise BrokerUnavailable(f"Kafka at {servers}: {reason}.") from None
+                raise BrokerUnavailable(f"Kafka at {self._options.address}: {reason}.") from None
             visit.interruption = reason
         finally:
             client.close()

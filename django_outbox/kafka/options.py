@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django_outbox.conf import Problem, SettingsReader, WrongValue, text
 from django_outbox.consumers.queues import queues_by_name
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.options import seconds, whole
 from django_outbox.routing import matches, overlap, pattern_regex
 
@@ -64,6 +65,11 @@ class KafkaOptions:
     replication_factor: int | None = None
     queues: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     """As they were written: topology.py reads them."""
+
+    @property
+    def address(self) -> str:
+        """The servers, for error messages."""
+        return " or ".join(self.servers)
 
     def topic_for(self, topic: str) -> str | None:
         """The Kafka topic for an event's topic."""
@@ -150,6 +156,14 @@ def read_options(
     )
     reader.find_unknown()
     return (None if reader.problems else read), reader.problems
+
+
+def valid_options(alias: str, options: Mapping[str, Any]) -> KafkaOptions:
+    """The options in force. Raises ``ImproperlyConfiguredOutbox`` naming every one that is wrong."""
+    read, problems = read_options(alias, options)
+    if read is None:
+        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+    return read
 
 
 def _servers(value: Any) -> tuple[str, ...]:

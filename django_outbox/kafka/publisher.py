@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
 
 from django_outbox.conf import Problem
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions, read_options
+from django_outbox.kafka.options import HANDSHAKE_ADVICE, read_options, valid_options
 from django_outbox.kafka.records import to_kafka
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
@@ -116,15 +115,12 @@ class KafkaPublisher:
     """The publisher for Kafka. Options: docs/howto/kafka.md."""
 
     supports_concurrent_publish: ClassVar[bool] = True
-    receiver: ClassVar[str] = "django_outbox.kafka.consumer.make_receiver"
+    broker_class: ClassVar[str] = "django_outbox.kafka.broker.KafkaBroker"
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""
-        read, problems = read_options(alias, options)
-        if read is None:
-            raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
         self._alias = alias
-        self._options: KafkaOptions = read
+        self._options = valid_options(alias, options)
         self._lock = threading.Lock()
         self._client: Client | None = None
         _made.add(self)

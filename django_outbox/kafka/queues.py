@@ -18,13 +18,11 @@ from typing import Final
 from django_outbox.conf import (
     Problem,
     SettingsReader,
-    outbox_settings,
 )
 from django_outbox.consumers.queues import ConsumedQueue, read_queue
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.kafka.options import KafkaOptions, read_options
-from django_outbox.publishers.registry import publisher_class
+from django_outbox.kafka.options import KafkaOptions
 
 #: Letters wait for a person. Kafka deletes after seven days unless it is told otherwise.
 _FOR_EVER: Final = {"retention.ms": "-1", "retention.bytes": "-1", "cleanup.policy": "delete"}
@@ -38,6 +36,9 @@ class KafkaTopic:
     partitions: int | None = None
     """None: as many as the brokers give it."""
     config: Mapping[str, str] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return f"topic     {self.name}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,31 +62,6 @@ class GroupQueue(ConsumedQueue):
     def topics(self) -> tuple[str, ...]:
         """All that the group reads."""
         return (*self.events, self.entrance, *(name for _, name in self.wait_queues))
-
-
-def clusters() -> dict[str, KafkaOptions]:
-    """The options of every publisher to Kafka, by alias. Raises ``ImproperlyConfiguredOutbox``."""
-    found: dict[str, KafkaOptions] = {}
-    for alias, config in outbox_settings().publishers.items():
-        try:
-            receiver = getattr(publisher_class(config.backend), "receiver", "")
-        except ImportError:  # the system checks say what is wrong with it
-            continue
-        if receiver == "django_outbox.kafka.consumer.make_receiver":
-            options, problems = read_options(alias, config.options)
-            if options is None:
-                raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
-            found[alias] = options
-    return found
-
-
-def group_queues() -> list[GroupQueue]:
-    """Every queue on Kafka that the settings name. Raises ``ImproperlyConfiguredOutbox``."""
-    return [
-        queue_of(alias, options, name)
-        for alias, options in clusters().items()
-        for name in options.queues
-    ]
 
 
 def where(alias: str) -> str:

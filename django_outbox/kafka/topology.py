@@ -13,11 +13,11 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are ex
     ResourceType,
 )
 
-from django_outbox.consumers.queues import BrokerUnavailable, Finding, State
 from django_outbox.kafka.client import Handshakes, error_name
 from django_outbox.kafka.options import KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, in_words
 from django_outbox.kafka.queues import KafkaTopic
+from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
 #: Seconds for each answer.
 _TIMEOUT: Final = 10.0
@@ -45,9 +45,8 @@ def declare(
                 refusal = _create(admin, topic, options.replication_factor)
                 yield Finding(topic, State.REFUSED if refusal else State.CREATED, refusal)
     except KafkaException as error:
-        servers = " or ".join(options.servers)
         reason = in_words(handshakes.cause_of(error, admin))
-        raise BrokerUnavailable(f"Kafka at {servers}: {reason}.") from None
+        raise BrokerUnavailable(f"Kafka at {options.address}: {reason}.") from None
 
 
 def _difference(admin: AdminClient, topic: KafkaTopic, partitions: int) -> str:

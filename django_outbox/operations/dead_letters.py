@@ -19,10 +19,10 @@ from django_outbox.consumers.dead_letters import (
 )
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage, OutboxError
-from django_outbox.kafka.queues import clusters
 from django_outbox.logs import messages_in_words
 from django_outbox.messages import Message, json_fault
 from django_outbox.operations.selection import Selection
+from django_outbox.publishers.registry import configured_brokers
 from django_outbox.routing import matches
 
 logger = logging.getLogger("django_outbox.operations.dead_letters")
@@ -33,19 +33,10 @@ SHOWN: Final = 1_000
 
 def dead_letters() -> DeadLetterStore:
     """The dead-letter store of this service's brokers. Raises ``ImproperlyConfiguredOutbox``."""
-    # Here, because web processes count letters only when somebody asks, and the brokers' clients are large.
-    from django_outbox.rabbitmq.dead_letters import RabbitMQDeadLetters
-    from django_outbox.rabbitmq.topology import is_rabbitmq_configured
-
-    kafka = clusters()
-    if not kafka:
-        return RabbitMQDeadLetters()
-    from django_outbox.kafka.dead_letters import KafkaDeadLetters
-
-    stores: list[DeadLetterStore] = [KafkaDeadLetters(*each) for each in kafka.items()]
-    if is_rabbitmq_configured():
-        stores.insert(0, RabbitMQDeadLetters())
-    return SeveralStores(stores)
+    brokers = configured_brokers()
+    stores = [broker.dead_letters() for broker in brokers]
+    is_topology_alone = not any(broker.alias for broker in brokers)
+    return stores[0] if is_topology_alone else SeveralStores(stores)
 
 
 def count_dead_letters() -> dict[str, int | None]:

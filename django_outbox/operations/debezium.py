@@ -7,21 +7,14 @@ That is a CloudEvent in binary mode, as docs/reference/wire-format.md has it.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
 
 from django_outbox.cloudevents import PACKED_HEADERS, SPECVERSION
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.capturing import Log
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.kafka import options as kafka
-from django_outbox.kafka.publisher import KafkaPublisher
-from django_outbox.kafka.records import CONTENT_TYPE, PREFIX
-from django_outbox.messages import JSON_CONTENT_TYPE
-from django_outbox.policies import PublisherConfig
-from django_outbox.publishers.registry import publisher_class
-from django_outbox.rabbitmq import publisher as rabbitmq
-from django_outbox.routing import Kind, Routes, pattern_regex
+from django_outbox.publishers.broker import ConnectorTarget
+from django_outbox.publishers.registry import broker_of, publisher_class
+from django_outbox.routing import Kind, pattern_regex
 
 #: Column -> CloudEvents attributes.
 _ATTRIBUTES = {
@@ -43,26 +36,10 @@ _PARTS = ("key", "value", "header")
 _UNROUTED = "outbox:"
 
 
-@dataclass(frozen=True, slots=True)
-class ConnectorTarget:
-    """Where the routes have Debezium publish to, and what Debezium Server is told of it."""
+def connector_target() -> ConnectorTarget:
+    """The target of the routes that Debezium publishes.
 
-    prefix: str
-    """The prefix of the CloudEvents headers."""
-    topics: Mapping[str, str]
-    """Topic pattern -> Kafka topic; empty: the topic itself is the routing key."""
-    sink: Mapping[str, str]
-
-    @property
-    def is_kafka(self) -> bool:
-        """Whether Kafka Connect, which writes to nothing else, can run the connector."""
-        return bool(self.topics)
-
-
-def destination() -> ConnectorTarget:
-    """The publisher of the routes that Debezium publishes.
-
-    Raises ``ImproperlyConfiguredOutbox`` where there is none, or Debezium cannot do what it does.
+    Raises ``ImproperlyConfiguredOutbox`` where there is none, or Debezium cannot replace their publisher.
     """
     settings = outbox_settings()
     routes = settings.routes.of_kind(Kind.DEBEZIUM)
@@ -71,57 +48,12 @@ def destination() -> ConnectorTarget:
             "No route of OUTBOX['ROUTES'] says 'published_by': 'debezium': there is nothing for a connector."
         )
     alias = routes.routes[0].publisher
-    config = settings.publishers[alias]
-    backend = publisher_class(config.backend)
-    if issubclass(backend, rabbitmq.RabbitMQPublisher):
-        return _to_rabbitmq(alias, config)
-    if issubclass(backend, KafkaPublisher):
-        return _to_kafka(alias, config, routes)
+    if broker := broker_of(alias):
+        return broker.connector_target(routes)
+    backend = publisher_class(settings.publishers[alias].backend)
     raise ImproperlyConfiguredOutbox(
         f"OUTBOX['ROUTES'] has Debezium publish to {alias!r}, a {backend.__name__}: it reaches RabbitMQ and Kafka."
     )
-
-
-def _to_rabbitmq(alias: str, config: PublisherConfig) -> ConnectorTarget:
-    read, problems = rabbitmq.read_options(alias, config.options)
-    if problems:
-        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
-    address = read.connection.addresses[0]
-    sink = {
-        "type": "rabbitmq",
-        "rabbitmq.connection.host": address.host,
-        "rabbitmq.connection.port": str(address.port),
-        "rabbitmq.connection.virtual.host": read.connection.virtual_host or address.virtual_host,
-        "rabbitmq.connection.username": address.username,
-        "rabbitmq.connection.password": "${BROKER_PASSWORD}",
-        "rabbitmq.exchange": read.exchange,
-        "rabbitmq.routingKey.source": "topic",
-    }
-    if address.tls:
-        checked = ("ssl.enabled", "ssl.validate.server.certificate", "ssl.verify.hostname")
-        sink |= {f"rabbitmq.connection.{name}": "true" for name in checked}
-    return ConnectorTarget("ce-", {}, sink)
-
-
-def _to_kafka(alias: str, config: PublisherConfig, routes: Routes) -> ConnectorTarget:
-    read, problems = kafka.read_options(alias, config.options)
-    if read is None:
-        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
-    for route in routes.routes:
-        if not {"#", route.pattern} & read.topics.keys():
-            raise ImproperlyConfiguredOutbox(
-                f"OUTBOX['PUBLISHERS'][{alias!r}]['TOPICS'] may lack a Kafka topic for some of"
-                f" {route.pattern!r}, at which the connector would stop. Add this pattern, or '#'."
-            )
-    sink = {"type": "kafka", "kafka.producer.bootstrap.servers": ",".join(read.servers)}
-    strings = "org.apache.kafka.common.serialization.StringSerializer"
-    sink |= {f"kafka.producer.{part}.serializer": strings for part in ("key", "value")}
-    if protocol := read.config.get("security.protocol"):
-        sink["kafka.producer.security.protocol"] = str(protocol).upper()
-    if mechanism := read.config.get("sasl.mechanism", read.config.get("sasl.mechanisms")):
-        sink["kafka.producer.sasl.mechanism"] = str(mechanism)
-        sink["kafka.producer.sasl.jaas.config"] = "${BROKER_JAAS_CONFIG}"
-    return ConnectorTarget(PREFIX, read.topics, sink)
 
 
 def connect_json(log: Log, to: ConnectorTarget) -> str:
@@ -157,9 +89,7 @@ def server_properties(log: Log, to: ConnectorTarget) -> str:
             "schema.history.internal": "io.debezium.storage.file.history.FileSchemaHistory",
             "schema.history.internal.file.filename": "data/schema-history.dat",
         }
-    formats = {f"{part}": "json" for part in _PARTS} | {
-        f"{part}.class": _STRINGS for part in _PARTS
-    }
+    formats = dict.fromkeys(_PARTS, "json") | {f"{part}.class": _STRINGS for part in _PARTS}
     properties = {
         **{f"debezium.sink.{name}": value for name, value in to.sink.items()},
         **{f"debezium.source.{name}": value for name, value in source.items()},
@@ -192,9 +122,9 @@ def _transforms(to: ConnectorTarget) -> dict[str, str]:
     constant = {
         f"{to.prefix}specversion": SPECVERSION,
         f"{to.prefix}source": outbox_settings().source,
+        **to.headers,
     }
     if to.topics:
-        constant[CONTENT_TYPE] = JSON_CONTENT_TYPE
         chain["outbox"]["route.topic.replacement"] = f"{_UNROUTED}$1"
     for header, value in constant.items():
         chain[header.removeprefix(to.prefix)] = {

@@ -7,8 +7,8 @@ confirmed by the broker, those of an aggregate one after the other.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,117 +17,17 @@ from django.db.models import TextField
 from django.db.models.functions import Cast
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases.clock import as_utc
-from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped
-from django_outbox.kafka.queues import clusters
+from django_outbox.exceptions import ReplayStopped
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.selection import every_message
-from django_outbox.publishers.base import Outcome, Publisher
-from django_outbox.publishers.registry import publisher_for
-from django_outbox.rabbitmq.publisher import QueuePublisher
-from django_outbox.rabbitmq.topology import (
-    WorkQueue,
-    configured_connection,
-    is_rabbitmq_configured,
-    topology,
-)
+from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.broker import Destination
+from django_outbox.publishers.registry import configured_brokers, publisher_for
 from django_outbox.routing import EVENT_KINDS, matches
-
-# Where one consumer alone is reached: its queue on RabbitMQ, or its task in Celery.
-
-
-@dataclass(frozen=True, slots=True)
-class Destination:
-    """The publisher that reaches one consumer, and the topics that the consumer takes."""
-
-    publisher: Publisher | QueuePublisher
-    takes: Callable[[str], bool]
-    """Whether the consumer takes messages of a topic."""
-
-
-@contextmanager
-def destination_of(name: str, queue: str = "") -> Iterator[Destination]:
-    """The destination of the consumer, or of the given queue; connections end with the block.
-
-    Raises ``NoQueueOfConsumer`` where it is not clear, ``ImproperlyConfiguredOutbox`` where no broker is.
-    """
-    task = None if queue else _task_of(name)
-    if task is not None:
-        yield task
-        return
-    if clusters() and not is_rabbitmq_configured():
-        raise NoQueueOfConsumer(
-            f"On Kafka give {name!r} a queue of its own: it begins with the oldest event that Kafka has."
-        )
-    work_queue, patterns = _queue_of(name, queue)
-    publisher = _publisher(work_queue)
-    try:
-        yield Destination(publisher, lambda topic: any(matches(each, topic) for each in patterns))
-    finally:
-        publisher.close()
-
-
-def _task_of(name: str) -> Destination | None:
-    """The publisher that calls a task of this name."""
-    for alias, config in outbox_settings().publishers.items():
-        tasks = config.options.get("TASKS")
-        if isinstance(tasks, Mapping) and name in tasks.values():
-            return Destination(publisher_for(alias), partial(_calls, tasks, name))
-    return None
-
-
-def _calls(tasks: Mapping[str, str], name: str, topic: str) -> bool:
-    # The publisher calls the first one that matches, whatever follows.
-    return name == next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
-
-
-def _queue_of(name: str, queue: str) -> tuple[WorkQueue, tuple[str, ...]]:
-    """The queue, and the patterns of the topics that go there."""
-    known = topology()
-    patterns = consumer_named(name).patterns if is_registered(name) else ()
-    if queue:
-        found = known.queue_of(queue) or WorkQueue(queue)
-        return found, patterns or found.patterns or ("#",)
-    named = known.queue_of(name)
-    if named is not None:
-        return named, patterns or named.patterns or ("#",)
-    if not patterns:
-        queues = ", ".join(each.name for each in known.queues) or "none"
-        raise NoQueueOfConsumer(
-            f"No consumer {name!r} is declared in this project, and OUTBOX['TOPOLOGY'] has no queue of"
-            f" that name. Name its queue by --queue. Known queues: {queues}."
-        )
-    its_own = [each for each in known.queues if name in each.consumers]
-    covering = [each for each in known.queues if not each.consumers and _covers(each, patterns)]
-    return _only(name, patterns, its_own or covering), patterns
-
-
-def _only(name: str, patterns: tuple[str, ...], found: list[WorkQueue]) -> WorkQueue:
-    if len(found) == 1:
-        return found[0]
-    topics = ", ".join(patterns)
-    which = ", ".join(each.name for each in found)
-    raise NoQueueOfConsumer(
-        f"The topics of {name!r} ({topics}) reach several queues: {which}. Name one by --queue."
-        if found
-        else f"No queue of OUTBOX['TOPOLOGY'] is bound for all topics of {name!r} ({topics}). Name its"
-        " queue by --queue."
-    )
-
-
-def _covers(queue: WorkQueue, patterns: tuple[str, ...]) -> bool:
-    # A pattern is read as if it were a topic: 'invoice.*' is covered by itself and by '#'.
-    return all(any(matches(bound, pattern) for bound in queue.patterns) for pattern in patterns)
-
-
-def _publisher(queue: WorkQueue) -> QueuePublisher:
-    confirm_timeout = outbox_settings().confirm_timeout.total_seconds()
-    return QueuePublisher(queue, configured_connection(), confirm_timeout)
-
 
 _COLUMNS = (
     "message_id",
@@ -141,6 +41,25 @@ _COLUMNS = (
     "causation_id",
     "created_at",
 )
+
+
+def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
+    """The destination of the consumer, or of the given queue; connections end with the block.
+
+    Raises ``NoQueueOfConsumer`` where it is not clear, ``ImproperlyConfiguredOutbox`` where no broker is.
+    """
+    for alias, config in outbox_settings().publishers.items():
+        tasks = config.options.get("TASKS")
+        if not queue and isinstance(tasks, Mapping) and name in tasks.values():
+            return nullcontext(
+                Destination(publisher_for(alias).publish, partial(_calls, tasks, name))
+            )
+    return configured_brokers()[0].destination(name, queue)
+
+
+def _calls(tasks: Mapping[str, str], name: str, topic: str) -> bool:
+    # The publisher calls the first one that matches, whatever follows.
+    return name == next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +99,7 @@ def replay_to_consumer(
             for part in parts_by_size(rows.values_list("id", "size"), most):
                 found = _messages(rows.filter(id__in=part))
                 taken = [message for message in found if destination.takes(message.topic)]
-                _send(destination.publisher, taken, sent)
+                _send(destination, taken, sent)
                 sent, not_taken = sent + len(taken), not_taken + len(found) - len(taken)
             seen += len(ids)
             if progress is not None:
@@ -201,11 +120,11 @@ def _messages(rows: OutboxMessageQuerySet) -> list[Message]:
     ]
 
 
-def _send(publisher: Publisher | QueuePublisher, messages: list[Message], sent_before: int) -> None:
+def _send(destination: Destination, messages: list[Message], sent_before: int) -> None:
     """Send them all, batch by batch. Raises ``ReplayStopped`` where one is not confirmed."""
     unsent = {message.id: message for message in messages}
     for batch in _batches(messages):
-        receipts = publisher.publish(batch)
+        receipts = destination.publish(batch)
         for receipt in receipts:
             if receipt.outcome is Outcome.CONFIRMED:
                 del unsent[receipt.message_id]

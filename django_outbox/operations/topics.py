@@ -7,15 +7,15 @@ because otherwise it shows only when a message goes missing.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from django_outbox.conf import LOCAL_PUBLISHER, OutboxSettings, outbox_settings
-from django_outbox.consumers.queues import ConsumedQueue
+from django_outbox.consumers.queues import ConsumedQueue, binding_matches
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.kafka.queues import clusters, group_queues, where
-from django_outbox.rabbitmq.topology import WHERE, Binding, Topology, WorkQueue
+from django_outbox.publishers.broker import Bindings
+from django_outbox.publishers.registry import all_brokers
 from django_outbox.routing import covers, matches, overlap
 
 
@@ -45,51 +45,39 @@ class DeadEnd:
     hint: str = ""
 
 
-def dead_ends(planned: Topology, bindings: Sequence[Binding] | None = None) -> Iterator[DeadEnd]:
-    """Compare everything that says where topics go.
+def all_bindings(*, ask_brokers: bool = False) -> list[Bindings]:
+    """The bindings of each broker: as the settings ask for them, or as it has them, of every service."""
+    routes = outbox_settings().routes
+    published = {
+        each.topic: route.publisher
+        for each in all_event_types()
+        if (route := routes.route_for(each.topic))
+    }
+    return [broker.bindings(published, ask_broker=ask_brokers) for broker in all_brokers()]
 
-    ``bindings``: those that the broker has, of every service. None: those that ``planned`` asks for.
-    """
-    if bindings is None:
-        bindings = [item for item in planned.items() if isinstance(item, Binding)]
+
+def dead_ends(bindings: Sequence[Bindings]) -> Iterator[DeadEnd]:
+    """Compare the brokers' bindings with event types, routes and consumers."""
     settings, consumers = outbox_settings(), tuple(all_consumers())
     topics = sorted({event_type.topic for event_type in all_event_types()})
-    yield from _of_topics(topics, settings, bindings)
-    if _calls_tasks(settings, planned.exchange):
-        return  # Celery's workers read the queues, and only they know their tasks
-    queues = _bound_queues(planned, bindings)
-    for queue in queues:
-        if planned.queue_of(queue.name):  # the others are for other services to care about
-            yield from _of_queue(queue, topics, consumers)
-    for consumer in consumers:
-        yield from _of_consumer(consumer, topics, settings, [*queues, *group_queues()])
-
-
-def _of_topics(
-    topics: Sequence[str], settings: OutboxSettings, bindings: Sequence[Binding]
-) -> Iterator[DeadEnd]:
-    exchanges = {
-        alias: str(config.options["EXCHANGE"])
-        for alias, config in settings.publishers.items()
-        if "EXCHANGE" in config.options and "TASKS" not in config.options
-    }
-    kafka = clusters()
+    unroutable = {topic: why for each in bindings for topic, why in each.unroutable.items()}
     for topic in topics:
-        route = settings.routes.route_for(topic)
-        if route is None:
+        if settings.routes.route_for(topic) is None:
             yield DeadEnd(Gap.ROUTE, f"{topic!r} has no route in OUTBOX['ROUTES'].")
-        elif route.publisher in exchanges:
-            exchange = exchanges[route.publisher]
-            if not any(_matches(key, topic) for _, key in _queues_behind(exchange, bindings)):
-                text = f"{topic!r} goes to the exchange {exchange!r}, and no queue is bound there for it."
-                yield DeadEnd(Gap.QUEUE, text)
-        elif route.publisher in kafka and kafka[route.publisher].topic_for(topic) is None:
-            text = f"{topic!r} goes to {where(route.publisher)}, whose TOPICS have no Kafka topic for it."
-            yield DeadEnd(Gap.QUEUE, text)
+        elif topic in unroutable:
+            yield DeadEnd(Gap.QUEUE, unroutable[topic])
+    if any(each.is_read_by_tasks for each in bindings):
+        return
+    for each in bindings:
+        for queue in each.need_consumers:
+            yield from _of_queue(queue, each.where, topics, consumers)
+    queues = [queue for each in bindings for queue in each.queues]
+    for consumer in consumers:
+        yield from _of_consumer(consumer, topics, settings, queues)
 
 
 def _of_queue(
-    queue: WorkQueue, topics: Sequence[str], consumers: tuple[Consumer, ...]
+    queue: ConsumedQueue, where: str, topics: Sequence[str], consumers: tuple[Consumer, ...]
 ) -> Iterator[DeadEnd]:
     taken = [pattern for each in queue.readers(consumers) for pattern in each.patterns]
     if not any(overlap(bound, pattern) for bound in queue.patterns for pattern in taken):
@@ -103,21 +91,21 @@ def _of_queue(
     unwanted = [
         repr(topic)
         for topic in topics
-        if any(_matches(bound, topic) for bound in queue.patterns)
+        if any(binding_matches(bound, topic) for bound in queue.patterns)
         and not any(matches(pattern, topic) for pattern in taken)
     ]
     # Of what other services send, only the patterns are known.
     unwanted += [
         f"other topics under {bound!r}"
         for bound in queue.patterns
-        if not any(_matches(bound, topic) for topic in topics) and not covers(taken, bound)
+        if not any(binding_matches(bound, topic) for topic in topics) and not covers(taken, bound)
     ]
     if unwanted and not queue.acknowledges_unwanted:
         yield DeadEnd(
             Gap.CONSUMER_OF_TOPIC,
             f"The queue {queue.name!r} brings {', '.join(unwanted)}, which no consumer takes:"
             f" such messages end in {queue.dead_letter_queue!r}.",
-            f"Name CONSUMERS in place of BINDINGS in {WHERE}['QUEUES'][{queue.name!r}], or set its"
+            f"Name CONSUMERS in place of BINDINGS in {where}['QUEUES'][{queue.name!r}], or set its"
             " WITHOUT_CONSUMER to 'acknowledge'. A binding that the broker has already stays until"
             " somebody removes it there.",
         )
@@ -143,8 +131,8 @@ def _of_consumer(
                 Gap.QUEUE_OF_CONSUMER,
                 f"The consumer {consumer.name!r} takes {pattern!r}, and no queue that it reads is bound"
                 " for it.",
-                f"Name the consumer among the CONSUMERS of a queue of {WHERE} or of a publisher to Kafka, and"
-                " run outbox_topology.",
+                "Name the consumer among the CONSUMERS of a queue of OUTBOX['TOPOLOGY'] or of a publisher to"
+                " Kafka, and run outbox_topology.",
             )
         if topics and not any(matches(pattern, topic) for topic in topics):
             yield DeadEnd(
@@ -152,43 +140,3 @@ def _of_consumer(
                 f"The consumer {consumer.name!r} takes {pattern!r}, which is no event type of this"
                 " project: another service sends it, or it is misspelt.",
             )
-
-
-def _calls_tasks(settings: OutboxSettings, exchange: str) -> bool:
-    return any(
-        "TASKS" in config.options and config.options.get("EXCHANGE") == exchange
-        for config in settings.publishers.values()
-    )
-
-
-def _bound_queues(planned: Topology, bindings: Sequence[Binding]) -> list[WorkQueue]:
-    """Every queue behind the exchange, with the patterns that the bindings have."""
-    keys: dict[str, set[str]] = {}
-    for name, key in _queues_behind(planned.exchange, bindings):
-        keys.setdefault(planned.work_queue(name).name, set()).add(key)
-    return [
-        replace(planned.work_queue(name), patterns=tuple(sorted(found)))
-        for name, found in sorted(keys.items())
-    ]
-
-
-def _queues_behind(
-    exchange: str, bindings: Sequence[Binding], passed: frozenset[str] = frozenset()
-) -> Iterator[tuple[str, str]]:
-    """Queues and the key by which the exchange leads there, also by way of other exchanges."""
-    for binding in bindings:
-        if binding.source != exchange:
-            continue
-        if not binding.to_exchange:
-            yield binding.destination, binding.key
-        elif binding.destination not in passed:
-            behind = _queues_behind(binding.destination, bindings, passed | {exchange})
-            yield from ((queue, binding.key) for queue, _ in behind)
-
-
-def _matches(key: str, topic: str) -> bool:
-    """Whether the binding's key covers the topic. Others may have bound what is no pattern of ours."""
-    try:
-        return matches(key, topic)
-    except ValueError:
-        return key == topic

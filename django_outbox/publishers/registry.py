@@ -1,4 +1,7 @@
-"""One publisher an alias and process, made at first use and closed when the settings change."""
+"""The publishers and brokers of the settings.
+
+A process has one publisher for each alias, made at first use and closed when the settings change.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from django_outbox.publishers.base import Bounded, Publisher
 
 if TYPE_CHECKING:
     from django_outbox.consumers.receiver import Receiver
+    from django_outbox.publishers.broker import Broker
 
 _publishers: dict[str, Publisher] = {}
 _lock = threading.Lock()
@@ -44,42 +48,6 @@ def make_publisher(alias: str) -> Publisher:
             f"OUTBOX['PUBLISHERS'][{alias!r}]['BACKEND'] cannot be imported: {error}"
         ) from error
     return backend(alias, {"CONFIRM_TIMEOUT": settings.confirm_timeout, **config.options})
-
-
-#: Receives where ``OUTBOX["TOPOLOGY"]`` says by itself how to connect.
-_RABBITMQ: Final = "django_outbox.rabbitmq.consumer.make_receiver"
-
-
-def receiver_for(
-    queues: Sequence[str],
-    consumers: Sequence[str] = (),
-    prefetch: int = 100,
-    *,
-    publisher: str = "",
-    on_turn: Callable[[], object] = lambda: None,
-) -> Receiver[Any]:
-    """What receives from these queues, for the named consumers or for all.
-
-    They are on the broker of the publisher: by default where ``OUTBOX["TOPOLOGY"]`` connects to, else on that
-    of the publisher ``default``. Raises ``ImproperlyConfiguredOutbox``, and ``UnknownConsumer`` for a name
-    without one. Connects to nothing.
-    """
-    settings = outbox_settings()
-    config = settings.publishers.get(publisher or "default")
-    if publisher and config is None:
-        raise ImproperlyConfiguredOutbox(
-            f"OUTBOX['PUBLISHERS'] has no {publisher!r}. Known: {', '.join(sorted(settings.publishers))}."
-        )
-    path = getattr(publisher_class(config.backend), "receiver", "") if config else ""
-    connects_itself = isinstance(settings.topology, Mapping) and "URL" in settings.topology
-    if not publisher and (connects_itself or not path):
-        path = _RABBITMQ
-    if not path:
-        raise ImproperlyConfiguredOutbox(
-            f"Nothing can be received through the publisher {publisher!r}: RabbitMQ's and Kafka's can."
-        )
-    make: Callable[..., Receiver[Any]] = import_string(path)
-    return make(publisher, queues, consumers, prefetch, on_turn)
 
 
 def lease_problems(
@@ -124,3 +92,74 @@ def _reset(*, setting: str, **kwargs: Any) -> None:
 
 
 setting_changed.connect(_reset, dispatch_uid="django_outbox.publishers")
+
+
+# Brokers.
+
+#: The broker that ``OUTBOX["TOPOLOGY"]`` describes. Any other has its queues among its publisher's options.
+_TOPOLOGY_BROKER: Final = "django_outbox.rabbitmq.broker.RabbitMQBroker"
+
+
+def all_brokers() -> list[Broker]:
+    """The broker of ``OUTBOX["TOPOLOGY"]``, then one for each publisher that describes its queues itself.
+
+    Raises ``ImproperlyConfiguredOutbox``. Loads client libraries, and connects to nothing.
+    """
+    brokers: list[Broker] = [import_string(_TOPOLOGY_BROKER)()]
+    for alias in outbox_settings().publishers:
+        try:
+            path = _broker_class(alias)
+        except ImportError:  # the system checks report it
+            continue
+        if path and path != _TOPOLOGY_BROKER:
+            brokers.append(import_string(path)(alias))
+    return brokers
+
+
+def configured_brokers() -> list[Broker]:
+    """The brokers that can be connected to. Without any the first of all, whose errors name the missing setting."""
+    brokers = all_brokers()
+    return [each for each in brokers if each.is_configured] or brokers[:1]
+
+
+def broker_of(alias: str) -> Broker | None:
+    """The broker of a publisher, if it names one. Raises ``ImproperlyConfiguredOutbox`` and ``ImportError``."""
+    path = _broker_class(alias)
+    return import_string(path)(alias) if path else None
+
+
+def _broker_class(alias: str) -> str:
+    config = outbox_settings().publishers.get(alias)
+    return getattr(publisher_class(config.backend), "broker_class", "") if config else ""
+
+
+def receiver_for(
+    queues: Sequence[str],
+    consumers: Sequence[str] = (),
+    prefetch: int = 100,
+    *,
+    publisher: str = "",
+    on_turn: Callable[[], object] = lambda: None,
+) -> Receiver[Any]:
+    """What receives from these queues, for the named consumers or for all.
+
+    They are on the broker of the publisher: by default where ``OUTBOX["TOPOLOGY"]`` connects to, else on that
+    of the publisher ``default``. Raises ``ImproperlyConfiguredOutbox``, and ``UnknownConsumer`` for a name
+    without one. Connects to nothing.
+    """
+    settings = outbox_settings()
+    if publisher and publisher not in settings.publishers:
+        raise ImproperlyConfiguredOutbox(
+            f"OUTBOX['PUBLISHERS'] has no {publisher!r}. Known: {', '.join(sorted(settings.publishers))}."
+        )
+    alias = publisher or "default"
+    path = _broker_class(alias)
+    connects_itself = isinstance(settings.topology, Mapping) and "URL" in settings.topology
+    if not publisher and (connects_itself or path in ("", _TOPOLOGY_BROKER)):
+        alias, path = "", _TOPOLOGY_BROKER
+    if not path:
+        raise ImproperlyConfiguredOutbox(
+            f"Nothing can be received through the publisher {publisher!r}: RabbitMQ's and Kafka's can."
+        )
+    broker: Broker = import_string(path)(alias)
+    return broker.receiver(queues, consumers, prefetch, on_turn)

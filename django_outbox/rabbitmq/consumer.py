@@ -103,17 +103,6 @@ def read_consumer_options(
     return ConsumerOptions(tuple(queues), consumers, known, connection, prefetch)
 
 
-def make_receiver(
-    alias: str,
-    queues: Sequence[str],
-    names: Sequence[str],
-    prefetch: int,
-    on_turn: Callable[[], object],
-) -> QueueConsumer:
-    """What receives from these queues, on the broker of the publisher. Raises as ``read_consumer_options``."""
-    return QueueConsumer(read_consumer_options(queues, names, prefetch, publisher=alias), on_turn)
-
-
 class QueueConsumer(Receiver[Delivery]):
     """Receives from queues, and acknowledges."""
 

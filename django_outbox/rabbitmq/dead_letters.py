@@ -25,9 +25,9 @@ from django_outbox.consumers.dead_letters import (
     letter_of,
     text_of,
 )
-from django_outbox.consumers.queues import BrokerUnavailable
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.publishers.base import Outcome, Receipt
+from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.rabbitmq.connection import CloseReason, why_lost
 from django_outbox.rabbitmq.frames import Outgoing
@@ -41,8 +41,7 @@ from django_outbox.rabbitmq.topology import (
     PARTITION_HEADER,
     AskingConnection,
     Queue,
-    configured_connection,
-    topology,
+    Topology,
 )
 
 #: Letters that are held in memory at a time.
@@ -71,10 +70,9 @@ _BROKERS_REASONS: Final = {
 class RabbitMQDeadLetters:
     """The dead-letter queues that ``OUTBOX["TOPOLOGY"]`` has or names, and any other by its name."""
 
-    def __init__(self) -> None:
-        """Raises ``ImproperlyConfiguredOutbox``. Connects to nothing."""
-        self._topology = topology()
-        self._connection = configured_connection()
+    def __init__(self, topology: Topology, connection: ConnectionOptions) -> None:
+        self._topology = topology
+        self._connection = connection
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """The dead-letter queues of these work queues; a name that ``TOPOLOGY`` does not have is one itself."""

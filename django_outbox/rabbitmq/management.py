@@ -10,7 +10,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, Final, TypeVar
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
-from django_outbox.consumers.queues import BrokerUnavailable
+from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.rabbitmq.connection import why_lost
 from django_outbox.rabbitmq.options import ConnectionOptions, TlsOptions
 from django_outbox.rabbitmq.topology import Binding

@@ -35,15 +35,9 @@ from django_outbox.conf import (
     outbox_settings,
     text,
 )
-from django_outbox.consumers.queues import (
-    BrokerUnavailable,
-    ConsumedQueue,
-    Finding,
-    State,
-    queues_by_name,
-    read_queue,
-)
+from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 from django_outbox.publishers.options import whole
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal, why_lost
 from django_outbox.rabbitmq.options import (
@@ -77,6 +71,9 @@ class Exchange:
     kind: str
     arguments: Mapping[str, Any] = field(default_factory=dict)
 
+    def __str__(self) -> str:
+        return f"exchange  {self.name}"
+
 
 @dataclass(frozen=True, slots=True)
 class Queue:
@@ -84,6 +81,9 @@ class Queue:
 
     name: str
     arguments: Mapping[str, Any] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return f"queue     {self.name}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +95,9 @@ class Binding:
     key: str
     to_exchange: bool = False
     arguments: Mapping[str, Any] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return f"binding   {self.source} --{self.key}--> {self.destination}"
 
 
 Item: TypeAlias = Exchange | Queue | Binding
@@ -271,11 +274,6 @@ def topology(publisher: str = "") -> Topology:
     if problems:
         raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
     return read
-
-
-def is_rabbitmq_configured() -> bool:
-    """Whether the settings name a broker for ``OUTBOX["TOPOLOGY"]``."""
-    return "URL" in connection_settings()[0]
 
 
 def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:

@@ -11,7 +11,7 @@ from django.db import Error as DatabaseError
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.capturing import Log, log_class
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.operations.debezium import connect_json, destination, server_properties
+from django_outbox.operations.debezium import connect_json, connector_target, server_properties
 
 
 class Command(BaseCommand):
@@ -46,7 +46,7 @@ class Command(BaseCommand):
             if options["check"]:
                 self._check(log)
                 return
-            to = destination()
+            to = connector_target()
             to_server = options["server"] or not to.is_kafka
             self.stdout.write((server_properties if to_server else connect_json)(log, to))
         except ImproperlyConfiguredOutbox as error:

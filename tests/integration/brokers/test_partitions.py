@@ -15,8 +15,8 @@ import pytest
 from django.core.management import call_command
 
 from django_outbox.amqp import BUCKETS, bucket_of, to_amqp
-from django_outbox.consumers.queues import State
 from django_outbox.messages import Message
+from django_outbox.publishers.broker import State
 from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 from django_outbox.rabbitmq.retries import Republisher
 from django_outbox.rabbitmq.subscription import Subscription

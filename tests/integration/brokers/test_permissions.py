@@ -13,10 +13,10 @@ import pika
 import pytest
 from django.core.management import call_command
 
-from django_outbox.consumers.queues import State
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
+from django_outbox.publishers.broker import State
 from django_outbox.rabbitmq.options import ConnectionOptions, read_connection_options
 from django_outbox.rabbitmq.topology import declare
 from tests.support.journeys import consume, produce, relay_all

@@ -1,0 +1,110 @@
+"""Kafka as commands, checks and the admin use it: the contract of publishers/broker.py.
+
+Modules that need the client library are imported at use: the system checks run without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NoReturn
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.dead_letters import DeadLetterStore
+from django_outbox.consumers.receiver import Receiver, consumers_of
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
+from django_outbox.kafka.options import valid_options
+from django_outbox.kafka.queues import GroupQueue, queue_of, topics_of, where
+from django_outbox.kafka.records import CONTENT_TYPE, PREFIX
+from django_outbox.messages import JSON_CONTENT_TYPE
+from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Finding
+from django_outbox.routing import Routes
+
+
+class KafkaBroker(Broker):
+    """The cluster of one publisher."""
+
+    conflict_hint = (
+        "Change them by Kafka's own tools. More partitions move aggregates to others: let consumers read"
+        " everything first."
+    )
+    is_configured = True
+
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+        self._options = valid_options(alias, outbox_settings().publishers[alias].options)
+
+    @property
+    def address(self) -> str:
+        """The bootstrap servers."""
+        return self._options.address
+
+    def queues(self) -> list[GroupQueue]:
+        """The consumer groups."""
+        return [queue_of(self.alias, self._options, name) for name in self._options.queues]
+
+    def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
+        """Create the Kafka topics."""
+        from django_outbox.kafka.topology import declare
+
+        return declare(topics_of(self.alias, self._options), self._options, dry_run=dry_run)
+
+    def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
+        """As the settings say: the cluster knows no bindings."""
+        unroutable = {
+            topic: f"{topic!r} goes to {where(alias)}, whose TOPICS have no Kafka topic for it."
+            for topic, alias in published.items()
+            if alias == self.alias and self._options.topic_for(topic) is None
+        }
+        return Bindings(where(self.alias), unroutable, self.queues())
+
+    def receiver(
+        self,
+        queues: Sequence[str],
+        consumers: Sequence[str],
+        prefetch: int,
+        on_turn: Callable[[], object],
+    ) -> Receiver[Any]:
+        """A member of one consumer group."""
+        from django_outbox.kafka.consumer import GroupReceiver
+
+        if len(queues) != 1:
+            raise ImproperlyConfiguredOutbox(
+                "On Kafka a queue is a consumer group, and a process belongs to one: start a process for each"
+                " --queue."
+            )
+        if not 1 <= prefetch <= 10_000_000:
+            raise ImproperlyConfiguredOutbox("The prefetch must be between 1 and 10,000,000.")
+        queue = queue_of(self.alias, self._options, queues[0])
+        readers = consumers_of([queue], consumers, where(self.alias))
+        return GroupReceiver(self._options, queue, readers, where(self.alias), prefetch, on_turn)
+
+    def dead_letters(self) -> DeadLetterStore:
+        """The dead-letter topics."""
+        from django_outbox.kafka.dead_letters import KafkaDeadLetters
+
+        return KafkaDeadLetters(self.queues(), self._options)
+
+    def destination(self, consumer: str, queue: str) -> NoReturn:
+        """Refuse: a new consumer group needs no replay."""
+        raise NoQueueOfConsumer(
+            f"On Kafka give {consumer!r} a queue of its own: it begins with the oldest event that Kafka has."
+        )
+
+    def connector_target(self, routes: Routes) -> ConnectorTarget:
+        """The publisher's Kafka topics, which must cover the routes."""
+        options = self._options
+        for route in routes.routes:
+            if not {"#", route.pattern} & options.topics.keys():
+                raise ImproperlyConfiguredOutbox(
+                    f"{where(self.alias)}['TOPICS'] may lack a Kafka topic for some of"
+                    f" {route.pattern!r}, at which the connector would stop. Add this pattern, or '#'."
+                )
+        sink = {"type": "kafka", "kafka.producer.bootstrap.servers": ",".join(options.servers)}
+        strings = "org.apache.kafka.common.serialization.StringSerializer"
+        sink |= {f"kafka.producer.{part}.serializer": strings for part in ("key", "value")}
+        if protocol := options.config.get("security.protocol"):
+            sink["kafka.producer.security.protocol"] = str(protocol).upper()
+        if mechanism := options.config.get("sasl.mechanism", options.config.get("sasl.mechanisms")):
+            sink["kafka.producer.sasl.mechanism"] = str(mechanism)
+            sink["kafka.producer.sasl.jaas.config"] = "${BROKER_JAAS_CONFIG}"
+        return ConnectorTarget(PREFIX, options.topics, sink, {CONTENT_TYPE: JSON_CONTENT_TYPE})

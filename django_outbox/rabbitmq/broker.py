@@ -1,0 +1,210 @@
+"""RabbitMQ as commands, checks and the admin use it: the contract of publishers/broker.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.queues import binding_matches
+from django_outbox.consumers.registry import consumer_named, is_registered
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
+from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Destination, Finding
+from django_outbox.rabbitmq.consumer import QueueConsumer, read_consumer_options
+from django_outbox.rabbitmq.dead_letters import RabbitMQDeadLetters
+from django_outbox.rabbitmq.management import read_bindings
+from django_outbox.rabbitmq.publisher import QueuePublisher, read_options
+from django_outbox.rabbitmq.topology import (
+    WHERE,
+    Binding,
+    Topology,
+    WorkQueue,
+    configured_connection,
+    connection_settings,
+    declare,
+    topology,
+)
+from django_outbox.routing import Routes, matches
+
+_NOT_ASKED = (
+    "Of the bindings, only those that OUTBOX['TOPOLOGY'] asks for were compared: the broker was not looked"
+    " at. With a MANAGEMENT_URL there, those of every service are."
+)
+
+
+class RabbitMQBroker(Broker):
+    """The broker of ``OUTBOX["TOPOLOGY"]``; with an alias, reached as that publisher connects."""
+
+    conflict_hint = (
+        "What exists cannot be changed: empty and delete it, or give the new one another name."
+    )
+
+    def __init__(self, alias: str = "") -> None:
+        self.alias = alias
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether the settings have a URL for it."""
+        return "URL" in connection_settings(self.alias)[0]
+
+    @property
+    def address(self) -> str:
+        """The hosts of its URLs."""
+        return " or ".join(map(str, configured_connection(self.alias).addresses))
+
+    def queues(self) -> Sequence[WorkQueue]:
+        """The work queues."""
+        return topology(self.alias).queues
+
+    def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
+        """Declare exchanges, queues and bindings."""
+        connection = configured_connection(self.alias)
+        return declare(topology(self.alias), connection, dry_run=dry_run)
+
+    def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
+        """The bindings of the settings, or those that the management API lists."""
+        planned, caveat = topology(self.alias), ""
+        if ask_broker and planned.management_url:
+            bindings = read_bindings(planned.management_url, configured_connection(self.alias))
+        else:
+            bindings = [item for item in planned.items() if isinstance(item, Binding)]
+            caveat = _NOT_ASKED if self.is_configured else ""
+        queues = _bound_queues(planned, bindings)
+        return Bindings(
+            WHERE,
+            _unroutable(published, bindings),
+            queues,
+            need_consumers=[queue for queue in queues if planned.queue_of(queue.name)],
+            is_read_by_tasks=any(
+                "TASKS" in config.options and config.options.get("EXCHANGE") == planned.exchange
+                for config in outbox_settings().publishers.values()
+            ),
+            caveat=caveat,
+        )
+
+    def receiver(
+        self,
+        queues: Sequence[str],
+        consumers: Sequence[str],
+        prefetch: int,
+        on_turn: Callable[[], object],
+    ) -> QueueConsumer:
+        """One subscription to all of the queues."""
+        options = read_consumer_options(queues, consumers, prefetch, publisher=self.alias)
+        return QueueConsumer(options, on_turn)
+
+    def dead_letters(self) -> RabbitMQDeadLetters:
+        """The dead-letter queues."""
+        return RabbitMQDeadLetters(topology(self.alias), configured_connection(self.alias))
+
+    @contextmanager
+    def destination(self, consumer: str, queue: str) -> Iterator[Destination]:
+        """The consumer's queue, over a connection that ends with the block."""
+        work_queue, patterns = _queue_of(topology(self.alias), consumer, queue)
+        timeout = outbox_settings().confirm_timeout.total_seconds()
+        publisher = QueuePublisher(work_queue, configured_connection(self.alias), timeout)
+        with closing(publisher):
+            yield Destination(
+                publisher.publish, lambda topic: any(matches(each, topic) for each in patterns)
+            )
+
+    def connector_target(self, routes: Routes) -> ConnectorTarget:
+        """The publisher's exchange, at its first address."""
+        read, problems = read_options(self.alias, outbox_settings().publishers[self.alias].options)
+        if problems:
+            raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+        address = read.connection.addresses[0]
+        sink = {
+            "type": "rabbitmq",
+            "rabbitmq.connection.host": address.host,
+            "rabbitmq.connection.port": str(address.port),
+            "rabbitmq.connection.virtual.host": read.connection.virtual_host
+            or address.virtual_host,
+            "rabbitmq.connection.username": address.username,
+            "rabbitmq.connection.password": "${BROKER_PASSWORD}",
+            "rabbitmq.exchange": read.exchange,
+            "rabbitmq.routingKey.source": "topic",
+        }
+        if address.tls:
+            checked = ("ssl.enabled", "ssl.validate.server.certificate", "ssl.verify.hostname")
+            sink |= {f"rabbitmq.connection.{name}": "true" for name in checked}
+        return ConnectorTarget("ce-", {}, sink)
+
+
+# Where bindings lead.
+
+
+def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> dict[str, str]:
+    """The topics that are published to an exchange at which no queue is bound for them."""
+    found = {}
+    for topic, alias in published.items():
+        options = outbox_settings().publishers[alias].options
+        if "EXCHANGE" not in options or "TASKS" in options:
+            continue
+        exchange = str(options["EXCHANGE"])
+        if not any(binding_matches(key, topic) for _, key in _queues_behind(exchange, bindings)):
+            found[topic] = (
+                f"{topic!r} goes to the exchange {exchange!r}, and no queue is bound there for it."
+            )
+    return found
+
+
+def _bound_queues(planned: Topology, bindings: Sequence[Binding]) -> list[WorkQueue]:
+    """Every queue behind the exchange, with the patterns that the bindings have."""
+    keys: dict[str, set[str]] = {}
+    for name, key in _queues_behind(planned.exchange, bindings):
+        keys.setdefault(planned.work_queue(name).name, set()).add(key)
+    return [
+        replace(planned.work_queue(name), patterns=tuple(sorted(found)))
+        for name, found in sorted(keys.items())
+    ]
+
+
+def _queues_behind(
+    exchange: str, bindings: Sequence[Binding], passed: frozenset[str] = frozenset()
+) -> Iterator[tuple[str, str]]:
+    """Queues and the key by which the exchange leads there, also by way of other exchanges."""
+    for binding in bindings:
+        if binding.source != exchange:
+            continue
+        if not binding.to_exchange:
+            yield binding.destination, binding.key
+        elif binding.destination not in passed:
+            behind = _queues_behind(binding.destination, bindings, passed | {exchange})
+            yield from ((queue, binding.key) for queue, _ in behind)
+
+
+# Which queue is a consumer's.
+
+
+def _queue_of(known: Topology, name: str, queue: str) -> tuple[WorkQueue, tuple[str, ...]]:
+    """The queue, and the patterns of the topics that go there."""
+    patterns = consumer_named(name).patterns if is_registered(name) else ()
+    named = known.work_queue(queue) if queue else known.queue_of(name)
+    if named is not None:
+        return named, patterns or named.patterns or ("#",)
+    if not patterns:
+        queues = ", ".join(each.name for each in known.queues) or "none"
+        raise NoQueueOfConsumer(
+            f"No consumer {name!r} is declared in this project, and OUTBOX['TOPOLOGY'] has no queue of"
+            f" that name. Name its queue by --queue. Known queues: {queues}."
+        )
+    its_own = [each for each in known.queues if name in each.consumers]
+    covering = [each for each in known.queues if not each.consumers and _covers(each, patterns)]
+    found = its_own or covering
+    if len(found) == 1:
+        return found[0], patterns
+    topics = ", ".join(patterns)
+    which = ", ".join(each.name for each in found)
+    raise NoQueueOfConsumer(
+        f"The topics of {name!r} ({topics}) reach several queues: {which}. Name one by --queue."
+        if found
+        else f"No queue of OUTBOX['TOPOLOGY'] is bound for all topics of {name!r} ({topics}). Name its"
+        " queue by --queue."
+    )
+
+
+def _covers(queue: WorkQueue, patterns: tuple[str, ...]) -> bool:
+    # A pattern is read as if it were a topic: 'invoice.*' is covered by itself and by '#'.
+    return all(any(matches(bound, pattern) for bound in queue.patterns) for pattern in patterns)
