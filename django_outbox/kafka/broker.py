@@ -12,8 +12,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.dead_letters import DeadLetterStore
 from django_outbox.consumers.receiver import Receiver, consumers_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
-from django_outbox.kafka.options import valid_options
-from django_outbox.kafka.queues import GroupQueue, queue_of, topics_of, where
+from django_outbox.kafka.options import GroupQueue, queue_of, topics_of, valid_options, where
 from django_outbox.kafka.records import CONTENT_TYPE, PREFIX
 from django_outbox.messages import JSON_CONTENT_TYPE
 from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Finding

@@ -58,7 +58,7 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.client import Client, Sending, error_name
-from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions
+from django_outbox.kafka.options import HANDSHAKE_ADVICE, GroupQueue, KafkaOptions
 from django_outbox.kafka.publisher import (
     BROKER_DOWN,
     ENDS_PRODUCER,
@@ -66,7 +66,6 @@ from django_outbox.kafka.publisher import (
     UNROUTABLE,
     in_words,
 )
-from django_outbox.kafka.queues import GroupQueue
 from django_outbox.kafka.records import PREFIX, KafkaRecord, from_kafka, properties_of
 from django_outbox.log_repeats import counting_repeats
 from django_outbox.messages import Message

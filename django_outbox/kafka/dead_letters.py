@@ -21,9 +21,8 @@ from django_outbox.consumers.headers import ROUTING_KEY
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.kafka.client import Client, Handshakes, Sending
 from django_outbox.kafka.consumer import LEFT_AT, AssignedPartition, Delivery, copy_of
-from django_outbox.kafka.options import KafkaOptions
+from django_outbox.kafka.options import GroupQueue, KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, UNROUTABLE, in_words
-from django_outbox.kafka.queues import GroupQueue
 from django_outbox.kafka.records import KafkaRecord, properties_of
 from django_outbox.publishers.broker import BrokerUnavailable
 

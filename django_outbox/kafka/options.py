@@ -1,15 +1,27 @@
-"""The options of a Kafka cluster, read and judged: for what is published there, and for what is received."""
+"""The options of a Kafka cluster, and the queues and topics that they describe.
+
+A queue on Kafka is a consumer group, with topics of its own::
+
+    TOPICS, for all groups --> group "ledger" --given up--> ledger.dead
+                                  ^ |
+                                  | | only with RETRY_DELAYS, where order need not be kept
+                  after the delay | v
+                              ledger.retry.10s       ledger.retry: dead letters that are requeued
+
+No client is loaded.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
 from django_outbox.conf import Problem, SettingsReader, WrongValue, text
-from django_outbox.consumers.queues import queues_by_name
+from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
+from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.options import seconds, whole
 from django_outbox.routing import matches, overlap, pattern_regex
@@ -64,7 +76,7 @@ class KafkaOptions:
     """Of topics that are made; None: as many as the brokers give them."""
     replication_factor: int | None = None
     queues: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """As they were written: topology.py reads them."""
+    """As they were written: ``read_group`` reads them."""
 
     @property
     def address(self) -> str:
@@ -137,11 +149,16 @@ class KafkaOptions:
         return {"bootstrap.servers": ",".join(self.servers), "log_level": 2}
 
 
+def where(alias: str) -> str:
+    """The place of a publisher in the settings."""
+    return f"OUTBOX['PUBLISHERS'][{alias!r}]"
+
+
 def read_options(
     alias: str, options: Mapping[str, Any]
 ) -> tuple[KafkaOptions | None, list[Problem]]:
     """The options in force, or None and all that is wrong with them as (problem, hint)."""
-    reader = SettingsReader(options, f"OUTBOX['PUBLISHERS'][{alias!r}]")
+    reader = SettingsReader(options, where(alias))
     nothing: Mapping[str, Any] = {}
     read = KafkaOptions(
         servers=reader.read("SERVERS", _servers, (), required=_SERVERS_HINT),
@@ -210,3 +227,86 @@ def _queue_name(value: Any) -> str:
             f"Letters, digits, '.', '_' and '-', at most {249 - _LONGEST_SUFFIX} of them.",
         )
     return name
+
+
+# Queues, and their topics.
+
+#: Letters wait for a person. Kafka deletes after seven days unless it is told otherwise.
+_FOR_EVER: Final = {"retention.ms": "-1", "retention.bytes": "-1", "cleanup.policy": "delete"}
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaTopic:
+    """A topic that should exist."""
+
+    name: str
+    partitions: int | None = None
+    """None: as many as the brokers give it."""
+    config: Mapping[str, str] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return f"topic     {self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class GroupQueue(ConsumedQueue):
+    """A consumer group, and the topics that belong to it alone."""
+
+    events: tuple[str, ...] = ()
+    """The Kafka topics that it shares with other groups."""
+
+    @property
+    def is_ordered(self) -> bool:
+        """Unless there are topics to wait in, a message that fails waits in its place."""
+        return not self.retry_delays
+
+    @property
+    def entrance(self) -> str:
+        """The topic by which a message gets to this group and no other."""
+        return f"{self.name}.retry"
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """All that the group reads."""
+        return (*self.events, self.entrance, *(name for _, name in self.wait_queues))
+
+
+def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
+    """The queue of this name; one that is not configured is for all consumers.
+
+    Raises ``ImproperlyConfiguredOutbox`` where its options are wrong.
+    """
+    queue, problems = read_group(alias, options, name)
+    if problems:
+        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+    return queue
+
+
+def read_group(alias: str, options: KafkaOptions, name: str) -> tuple[GroupQueue, list[Problem]]:
+    """The queue, and all that is wrong with its options as (problem, hint)."""
+    reader = SettingsReader(options.queues.get(name, {}), f"{where(alias)}['QUEUES'][{name!r}]")
+    read = read_queue(name, reader, ())
+    reader.find_unknown()
+    if not read["patterns"]:
+        read["patterns"] = tuple(
+            dict.fromkeys(each for consumer in all_consumers() for each in consumer.patterns)
+        )
+    events = options.topics_with(read["patterns"])
+    if read["patterns"] and not events:
+        reader.add(
+            f"The queue {name!r} is for {', '.join(read['patterns'])}, and {where(alias)}['TOPICS'] has no"
+            " Kafka topic for any of it.",
+            "TOPICS says where events are, also those of other services.",
+        )
+    return GroupQueue(**read, events=events), reader.problems
+
+
+def topics_of(alias: str, options: KafkaOptions) -> Iterator[KafkaTopic]:
+    """Every topic that publishing and receiving need. Raises ``ImproperlyConfiguredOutbox``."""
+    for name in dict.fromkeys(options.topics.values()):
+        yield KafkaTopic(name, options.partitions)
+    for each in options.queues:
+        queue = queue_of(alias, options, each)
+        for name in (queue.entrance, *(name for _, name in queue.wait_queues)):
+            yield KafkaTopic(name, options.partitions)
+        yield KafkaTopic(queue.dead_letter_queue, 1, _FOR_EVER)

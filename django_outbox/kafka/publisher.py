@@ -12,7 +12,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
 
 from django_outbox.conf import Problem
-from django_outbox.kafka.options import HANDSHAKE_ADVICE, read_options, valid_options
+from django_outbox.kafka.options import (
+    HANDSHAKE_ADVICE,
+    read_group,
+    read_options,
+    valid_options,
+    where,
+)
 from django_outbox.kafka.records import to_kafka
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
@@ -97,8 +103,8 @@ def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
 
 def in_words(error: str) -> str:
     """The error's name as people read it."""
-    where = "client" if error.startswith("_") else "broker"
-    return f"the {where} says {error.removeprefix('_')}{HANDSHAKE_ADVICE.get(error, '')}"
+    side = "client" if error.startswith("_") else "broker"
+    return f"the {side} says {error.removeprefix('_')}{HANDSHAKE_ADVICE.get(error, '')}"
 
 
 #: Seconds for the answer to a probe, at most.
@@ -164,20 +170,19 @@ class KafkaPublisher:
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
         """What is wrong with these options, as (problem, hint)."""
-        where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
-        from django_outbox.kafka.queues import read_group
-
         read, problems = read_options(alias, options)
         if read is not None:
             problems += [each for name in read.queues for each in read_group(alias, read, name)[1]]
         try:
             from django_outbox.kafka.client import config_problem
         except ImportError:
-            return [*problems, (f"{where} publishes to Kafka, but {_MISSING}.", _INSTALL)]
+            return [*problems, (f"{where(alias)} publishes to Kafka, but {_MISSING}.", _INSTALL)]
         refused = config_problem(read) if read is not None else None
         if refused is not None:
             hint = "The properties are librdkafka's; values are text, numbers and booleans."
-            problems.append((f"{where}['CONFIG'] is refused by the client: {refused}.", hint))
+            problems.append(
+                (f"{where(alias)}['CONFIG'] is refused by the client: {refused}.", hint)
+            )
         return problems
 
     @property

@@ -14,9 +14,8 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are ex
 )
 
 from django_outbox.kafka.client import Handshakes, error_name
-from django_outbox.kafka.options import KafkaOptions
+from django_outbox.kafka.options import KafkaOptions, KafkaTopic
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, in_words
-from django_outbox.kafka.queues import KafkaTopic
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
 #: Seconds for each answer.
