@@ -1,6 +1,6 @@
 """Dead letters in the admin: what this service's consumers gave up, and what becomes of it.
 
-Only the queues that ``OUTBOX["TOPOLOGY"]`` has or names: a virtual host may have those of other services too.
+Only the queues that the settings name: a broker may have those of other services too.
 """
 
 from __future__ import annotations

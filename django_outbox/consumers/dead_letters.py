@@ -108,7 +108,7 @@ class SeveralStores:
         return tuple(queue for name in names for queue in self._named(name))
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """As each broker counts. One that does not answer keeps the others' numbers from nobody."""
+        """The counts of each broker; None for the queues of one that does not answer."""
         numbers: dict[str, int | None] = dict.fromkeys(queues)
         for store in dict.fromkeys(map(self._of, queues)):
             with suppress(OutboxError):

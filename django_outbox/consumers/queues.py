@@ -40,7 +40,7 @@ class ConsumedQueue:
     @property
     @abstractmethod
     def is_ordered(self) -> bool:
-        """Whether a message that fails holds back the ones behind it instead of waiting aside."""
+        """Whether a message that fails holds back the ones behind it instead of going to a wait queue."""
 
     @property
     def dead_letter_queue(self) -> str:

@@ -33,7 +33,7 @@ class Sending:
 
 
 class Handshakes:
-    """Hears why a client was not let in. Its calls only say that their time was up, or that nobody answered."""
+    """Records TLS and SASL failures, which the client's calls report only as time-outs or transport errors."""
 
     def __init__(self) -> None:
         self.failure = ""
@@ -57,7 +57,7 @@ class Client:
         """Raises ``KafkaException`` where the client does not take its configuration."""
         self.handshakes = Handshakes()
         self._producer = Producer(
-            {**options.producer_config(), "error_cb": self._note_error}, logger=logger
+            {**options.producer_config(), "error_cb": self._on_error}, logger=logger
         )
         self.is_broken = False
         """Whether a fatal error has ended this producer."""
@@ -123,7 +123,7 @@ class Client:
             else:
                 return
 
-    def _note_error(self, error: KafkaError) -> None:
+    def _on_error(self, error: KafkaError) -> None:
         self.handshakes.note(error)
         if error.fatal():
             self.is_broken = True

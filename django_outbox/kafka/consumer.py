@@ -85,7 +85,7 @@ _ANSWER_TIMEOUT: Final = 10.0
 #: Seconds for them to say whether they are there, while messages may be at hand.
 _PROBE_TIMEOUT: Final = 2.0
 #: What only a person can mend: a topic that is not there, or the permission to read it or to join the group.
-_OBSTACLES: Final = UNROUTABLE | {"GROUP_AUTHORIZATION_FAILED"}
+_SETUP_ERRORS: Final = UNROUTABLE | {"GROUP_AUTHORIZATION_FAILED"}
 #: On dead letters without a value, which was too large to be copied: the record that has it.
 LEFT_AT: Final = f"{OWN_PREFIX}left-at"
 #: In place of a record that is no event, but says to log compaction that a key is gone.
@@ -165,11 +165,11 @@ class GroupReceiver(Receiver[Delivery]):
         self._producer: Client | None = None
         self._partitions: dict[tuple[str, int], AssignedPartition] = {}
         self._polled: deque[Delivery] = deque()
-        """What came while it could not be handled."""
+        """Deliveries that are polled and not yet handled."""
         self._polled_at = 0.0
         self._has_received = False
         self._failures = 0
-        """Copies that found no place, one after the other."""
+        """Consecutive failures to publish a copy."""
         self._outages = 0
         self._probe_at = inf
         self._last_error = ""
@@ -185,16 +185,14 @@ class GroupReceiver(Receiver[Delivery]):
         self.stop = stop
         self.notice_lost_databases()
         while not stop.is_set:
-            self._client = KafkaClient(
-                {**self._config, "error_cb": self._note_error}, logger=logger
-            )
+            self._client = KafkaClient({**self._config, "error_cb": self._on_error}, logger=logger)
             pause = 0.0
             try:
                 self._find_topics()
-                self._tell_reached()
+                self._record_connected()
                 self._serve()
             except KafkaException as error:
-                pause = self._tell_outage(error_name(error))
+                pause = self._record_outage(error_name(error))
             finally:
                 self._forget(self._partitions.values())
                 self._polled.clear()
@@ -240,7 +238,7 @@ class GroupReceiver(Receiver[Delivery]):
         if not self._polled:
             self._poll(timeout)
             if self._polled and limit > 1:
-                self._note_polled(self._client.consume(limit - 1, _LINGER))
+                self._buffer(self._client.consume(limit - 1, _LINGER))
         polled, self._polled = self._polled, deque()
         taken: list[Delivery] = []
         number: Counter[AssignedPartition] = Counter()
@@ -254,9 +252,9 @@ class GroupReceiver(Receiver[Delivery]):
         """Serve the group, and take a delivery where there is one."""
         self._polled_at = monotonic()
         polled = self._client.poll(timeout)
-        return polled is not None and self._note_polled([polled])
+        return polled is not None and self._buffer([polled])
 
-    def _note_polled(self, polled: Iterable[Polled]) -> bool:
+    def _buffer(self, polled: Iterable[Polled]) -> bool:
         found = [delivery for each in polled if (delivery := self._delivery(each))]
         self._polled.extend(found)
         return bool(found)
@@ -264,7 +262,7 @@ class GroupReceiver(Receiver[Delivery]):
     def _delivery(self, polled: Polled) -> Delivery | None:
         """The record. Raises ``KafkaException`` for an error after which the client is of no use."""
         if error := polled.error():
-            self._judge_error(error)
+            self._handle_error(error)
             return None
         partition = self._partitions.get((str(polled.topic()), polled.partition() or 0))
         if partition is None:
@@ -286,7 +284,7 @@ class GroupReceiver(Receiver[Delivery]):
             return Received(delivery, queue, _NO_EVENT, ())
         headers = properties.headers
         message = from_kafka(record, properties, attempt=failed_attempts(headers) + 1)
-        if not self._brings(message.topic):
+        if not self._is_bound_to(message.topic):
             return Received(delivery, queue, message, ())
         return Received(
             delivery,
@@ -297,13 +295,13 @@ class GroupReceiver(Receiver[Delivery]):
             too_early=self._too_early(delivery, still_to_wait(headers)),
         )
 
-    def _brings(self, topic: str) -> bool:
+    def _is_bound_to(self, topic: str) -> bool:
         """Whether the queue is for this topic: its Kafka topics may hold others as well."""
         return topic != "" and any(matches(pattern, topic) for pattern in self._queue.patterns)
 
     def dispose_unwanted(self, received: Received[Delivery]) -> None:
         """Pass over what is for other groups."""
-        if self._brings(received.message.topic):
+        if self._is_bound_to(received.message.topic):
             super().dispose_unwanted(received)
         else:
             self.settle(received.delivery, Ack(Processed.DUPLICATE), 1)
@@ -342,14 +340,14 @@ class GroupReceiver(Receiver[Delivery]):
             reason = ""
             if isinstance(disposition, GiveUp):
                 reason = disposition.reason
-                sending = self._letter(delivery, reason)
+                sending = self._dead_letter(delivery, reason)
             else:
                 attempts = attempt - isinstance(disposition, Postpone)
                 sending = self._retry(delivery, disposition.delay, attempts, may_be_poison)
             error = self._send(sending)
             if error in TOO_LARGE:  # it stays where it is, and the letter says where
                 reason = f"{disposition.reason}; too large to be copied: {delivery}"
-                sending = self._letter(delivery, reason, with_value=False)
+                sending = self._dead_letter(delivery, reason, with_value=False)
                 error = self._send(sending)
             if error:
                 again = partial(
@@ -367,12 +365,11 @@ class GroupReceiver(Receiver[Delivery]):
 
     def flush(self) -> None:
         """Commit the stored offsets. If that of a retried record were lost, it would come back beside its copy."""
-        with suppress(
-            KafkaException
-        ):  # none is stored, or the group has gone on without this process
+        # It fails where none is stored, or the group has gone on without this process.
+        with suppress(KafkaException):
             self._client.commit(asynchronous=False)
 
-    def _letter(self, delivery: Delivery, reason: str, *, with_value: bool = True) -> Sending:
+    def _dead_letter(self, delivery: Delivery, reason: str, *, with_value: bool = True) -> Sending:
         now = datetime.now(UTC).isoformat(timespec="seconds")
         headers = {REASON: reason, QUEUE: self._queue.name, DEAD_AT: now}
         record = copy_of(delivery, headers, with_value=with_value)
@@ -401,7 +398,7 @@ class GroupReceiver(Receiver[Delivery]):
     def _hold(
         self, delivery: Delivery, topic: str, error: str, again: Callable[[], object]
     ) -> None:
-        """Keep a delivery whose copy found no place, and its partition with it, until the copy does."""
+        """Pause the partition of a delivery whose copy could not be published, and try again later."""
         self._failures += 1
         delay = retry_delay(self._failures, outbox_settings().outage)
         logger.error(
@@ -414,7 +411,7 @@ class GroupReceiver(Receiver[Delivery]):
         )
         self.wait(delivery, delay, again)
 
-    # What the group waits for while a message is at work: a member that polls.
+    # Waiting. The member keeps polling, or the group would evict it.
 
     def wait(self, delivery: Delivery, delay: timedelta, go_on: Callable[[], object]) -> None:
         """Have it wait in its place. Its partition is paused, and polling goes on."""
@@ -460,12 +457,12 @@ class GroupReceiver(Receiver[Delivery]):
         # The client keeps those paused that it had before and that were paused then.
         with suppress(KafkaException):
             client.resume(list(partitions))
-        self._tell_partitions()
+        self._log_assignment()
 
     def _on_revoke(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
         keys = [(each.topic, each.partition) for each in partitions]
         self._forget([self._partitions[key] for key in keys if key in self._partitions])
-        self._tell_partitions()
+        self._log_assignment()
 
     def _forget(self, partitions: Iterable[AssignedPartition]) -> None:
         """What is not settled comes again, here or elsewhere."""
@@ -474,7 +471,7 @@ class GroupReceiver(Receiver[Delivery]):
             self.waiting.pop(each, None)
             del self._partitions[each.topic, each.number]
 
-    def _tell_partitions(self) -> None:
+    def _log_assignment(self) -> None:
         logger.info(
             "The group %r: %d partitions are read here.",
             self._queue.name,
@@ -486,7 +483,7 @@ class GroupReceiver(Receiver[Delivery]):
             },
         )
 
-    def _note_error(self, error: KafkaError) -> None:
+    def _on_error(self, error: KafkaError) -> None:
         # That all brokers are down follows from a handshake that failed, and says less.
         if error.name() != "_ALL_BROKERS_DOWN" or self._last_error not in HANDSHAKE_ADVICE:
             self._last_error = error.name()
@@ -495,11 +492,11 @@ class GroupReceiver(Receiver[Delivery]):
 
     # Errors, and outages.
 
-    def _judge_error(self, error: KafkaError) -> None:
+    def _handle_error(self, error: KafkaError) -> None:
         """Raise where the client is of no use any more, or where only a person can help."""
-        if error.name() in _OBSTACLES and not self._has_received:
+        if error.name() in _SETUP_ERRORS and not self._has_received:
             raise ImproperlyConfiguredOutbox(self._advice(in_words(error.name())))
-        if error.fatal() or error.name() in _OBSTACLES:
+        if error.fatal() or error.name() in _SETUP_ERRORS:
             raise KafkaException(error)
         logger.warning(
             "Kafka: %s.",
@@ -520,12 +517,12 @@ class GroupReceiver(Receiver[Delivery]):
         try:
             self._client.list_topics(timeout=_PROBE_TIMEOUT)
         except KafkaException as error:
-            self._probe_at = monotonic() + self._tell_outage(error_name(error))
+            self._probe_at = monotonic() + self._record_outage(error_name(error))
         else:
-            self._tell_reached()
+            self._record_connected()
 
-    def _tell_outage(self, error: str) -> float:
-        """In how many seconds to try again."""
+    def _record_outage(self, error: str) -> float:
+        """Count and log a failure to connect. Returns the seconds until the next attempt."""
         self._outages += 1
         delay = retry_delay(self._outages, outbox_settings().outage).total_seconds()
         errors = dict.fromkeys(in_words(each) for each in (error, self._last_error) if each)
@@ -538,7 +535,7 @@ class GroupReceiver(Receiver[Delivery]):
         )
         return delay
 
-    def _tell_reached(self) -> None:
+    def _record_connected(self) -> None:
         if self._outages:
             logger.warning("Receiving again.", extra={"event": "receiving_again"})
         self._outages, self._probe_at, self._last_error = 0, inf, ""

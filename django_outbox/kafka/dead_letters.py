@@ -77,7 +77,7 @@ class KafkaDeadLetters:
                     numbers[queue] = (
                         size
                         if size > _COUNTED
-                        else len(_look_through(client, queue, partitions, _COUNT_TIMEOUT).letters)
+                        else len(_scan(client, queue, partitions, _COUNT_TIMEOUT).letters)
                     )
         return numbers
 
@@ -93,7 +93,7 @@ class KafkaDeadLetters:
                     f"Kafka has no topic {queue!r}, or does not let this user read it. outbox_topology makes"
                     " those of the settings."
                 )
-            topic = _look_through(client, queue, partitions, _SILENCE)
+            topic = _scan(client, queue, partitions, _SILENCE)
             visit.total = len(topic.letters)
             with closing(Client(self._options)) as producer:
                 chosen: list[tuple[Delivery, DeadLetter, Decision]] = []
@@ -108,12 +108,12 @@ class KafkaDeadLetters:
                     if decision is not Decision.KEEP:
                         chosen.append((delivery, letter, decision))
                     if len(chosen) == _PORTION:
-                        self._carry_out(queue, chosen, producer, visit)
+                        self._apply(queue, chosen, producer, visit)
                         chosen = []
-                self._carry_out(queue, chosen, producer, visit)
+                self._apply(queue, chosen, producer, visit)
         return visit
 
-    def _carry_out(
+    def _apply(
         self,
         queue: str,
         chosen: Sequence[tuple[Delivery, DeadLetter, Decision]],
@@ -190,9 +190,7 @@ def _partitions(client: Consumer, queue: str, timeout: float) -> tuple[int, ...]
     return () if found is None or found.error else tuple(found.partitions)
 
 
-def _look_through(
-    client: Consumer, queue: str, partitions: Sequence[int], timeout: float
-) -> _Topic:
+def _scan(client: Consumer, queue: str, partitions: Sequence[int], timeout: float) -> _Topic:
     """Which letters nobody has done with, and where the topic ends."""
     topic, done = _Topic(), set()
     for delivery in _records(client, queue, dict.fromkeys(partitions, -1), timeout, topic.ends):

@@ -52,7 +52,7 @@ _KAFKA_TOPIC: Final = re.compile(r"[A-Za-z0-9._-]{1,249}\Z")
 _LONGEST_SUFFIX: Final = len(".retry.86400s")
 #: Milliseconds after which the brokers take a silent consumer for dead: librdkafka's default.
 _SESSION_MS: Final = 45_000
-#: The longest time that it takes for a call.
+#: The largest max.poll.interval.ms that librdkafka accepts.
 _DAY_MS: Final = 86_400_000
 #: A broker is there, and no connection came about: an outage that mostly a person has to end.
 HANDSHAKE_ADVICE: Final = {
@@ -102,7 +102,7 @@ class KafkaOptions:
         return tuple(found)
 
     def consumer_config(self, group: str, timeout: float) -> dict[str, Any]:
-        """What a client is made with that receives. A call of a handler may take ``timeout`` seconds."""
+        """The properties of a consumer. A call of a handler may take ``timeout`` seconds."""
         session_ms = self.config.get("session.timeout.ms", _SESSION_MS)
         config = {
             **self._connecting,
@@ -122,7 +122,7 @@ class KafkaOptions:
         return config
 
     def producer_config(self) -> dict[str, Any]:
-        """What a client is made with that publishes."""
+        """The properties of a producer."""
         confirm_ms = int(self.confirm_timeout * 1000)
         return {
             # As Java clients do it, so that a key has one partition whoever writes it.
@@ -140,7 +140,7 @@ class KafkaOptions:
         }
 
     def admin_config(self) -> dict[str, Any]:
-        """What a client is made with that asks about topics."""
+        """The properties of an admin client."""
         return {**self._connecting, **self.config}
 
     @property

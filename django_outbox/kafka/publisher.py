@@ -129,7 +129,7 @@ class KafkaPublisher:
         self._options = valid_options(alias, options)
         self._lock = threading.Lock()
         self._client: Client | None = None
-        _made.add(self)
+        _publishers.add(self)
 
     @property
     def longest_publish(self) -> timedelta:
@@ -248,22 +248,22 @@ class KafkaPublisher:
             if self._client is client:
                 self._client = None
 
-    def _start_over_in_child(self) -> None:
+    def _reset_after_fork(self) -> None:
         # The client's threads are the parent's, and whoever held the lock is gone. To end the client
         # would be to wait for those threads.
         self._lock = threading.Lock()
-        _left_behind.append(self._client)
+        _inherited_clients.append(self._client)
         self._client = None
 
 
-_made: weakref.WeakSet[KafkaPublisher] = weakref.WeakSet()
-_left_behind: list[Client | None] = []
+_publishers: weakref.WeakSet[KafkaPublisher] = weakref.WeakSet()
+_inherited_clients: list[Client | None] = []
 
 
-def _start_over_in_child() -> None:
-    for publisher in list(_made):
-        publisher._start_over_in_child()
+def _reset_after_fork() -> None:
+    for publisher in list(_publishers):
+        publisher._reset_after_fork()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_start_over_in_child)
+    os.register_at_fork(after_in_child=_reset_after_fork)

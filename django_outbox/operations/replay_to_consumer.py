@@ -121,9 +121,9 @@ def _messages(rows: OutboxMessageQuerySet) -> list[Message]:
 
 
 def _send(destination: Destination, messages: list[Message], sent_before: int) -> None:
-    """Send them all, batch by batch. Raises ``ReplayStopped`` where one is not confirmed."""
+    """Send them all, round by round. Raises ``ReplayStopped`` where one is not confirmed."""
     unsent = {message.id: message for message in messages}
-    for batch in _batches(messages):
+    for batch in _rounds(messages):
         receipts = destination.publish(batch)
         for receipt in receipts:
             if receipt.outcome is Outcome.CONFIRMED:
@@ -138,19 +138,19 @@ def _send(destination: Destination, messages: list[Message], sent_before: int) -
             )
 
 
-def _batches(messages: Sequence[Message]) -> list[list[Message]]:
+def _rounds(messages: Sequence[Message]) -> list[list[Message]]:
     """At most one message of an aggregate at a time; the next follows when that is confirmed."""
-    batches: list[list[Message]] = []
+    rounds: list[list[Message]] = []
     earlier: Counter[tuple[str, str]] = Counter()
     for message in messages:
         aggregate = (message.aggregate_type, message.aggregate_id)
         number = earlier[aggregate]
         if message.is_ordered:
             earlier[aggregate] += 1
-        if number == len(batches):
-            batches.append([])
-        batches[number].append(message)
-    return batches
+        if number == len(rounds):
+            rounds.append([])
+        rounds[number].append(message)
+    return rounds
 
 
 def _just_before(messages: Iterable[Message]) -> datetime:

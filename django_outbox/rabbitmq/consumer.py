@@ -59,7 +59,7 @@ _LINGER: Final = 0.02
 #: longer: the processor's caches hold other code by then.
 _READ_AHEAD: Final = 25
 #: A delivery that came back this often may be what ends its consumer.
-_SUSPICIOUS: Final = 2
+_POISON_REDELIVERIES: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class QueueConsumer(Receiver[Delivery]):
         """By delivery tag, for one turn."""
         self._republisher = Republisher(options.connection, options.topology)
         self._has_received = False
-        self._is_cut_off = False
+        self._is_disconnected = False
         self._has_reduced = False
         self._is_prefetch_wrong = False
         wanted = max(options.prefetch, 2 * self.batch)
@@ -158,7 +158,7 @@ class QueueConsumer(Receiver[Delivery]):
                 if not self._has_received:
                     raise ImproperlyConfiguredOutbox(reason)
             failures = 1 if subscription.was_receiving else failures + 1
-            self._is_cut_off = True
+            self._is_disconnected = True
             delay = retry_delay(failures, outbox_settings().outage).total_seconds()
             logger.warning(
                 "Receiving ended: %s. Connecting again in %.1f s.",
@@ -208,9 +208,9 @@ class QueueConsumer(Receiver[Delivery]):
             self._turn(subscription)
             if subscription.was_receiving:
                 self._has_received = True
-                if self._is_cut_off:
+                if self._is_disconnected:
                     logger.warning("Receiving again.", extra={"event": "receiving_again"})
-                    self._is_cut_off = False
+                    self._is_disconnected = False
         self._republisher.try_again(now=True)
         self._republisher.forget()
         self.waiting.clear()  # the broker delivers them again
@@ -220,7 +220,7 @@ class QueueConsumer(Receiver[Delivery]):
         self._catch_up()
         limit, linger = (self.batch, _LINGER) if self.batch > 1 else (_READ_AHEAD, 0.0)
         taken = subscription.take(limit, self.longest_idle, linger)
-        deliveries = [each for each in taken if not _ends_as_heartbeat(each)]
+        deliveries = [each for each in taken if not _ack_if_heartbeat(each)]
         if not taken:
             refresh_all()
         elif self.batch > 1:
@@ -330,7 +330,7 @@ def may_be_poison(delivery: Delivery) -> bool:
     # From RabbitMQ 4.3 on x-delivery-count leaves out what was taken back after consumer_timeout.
     returned = headers.get("x-acquired-count", headers.get("x-delivery-count"))
     if isinstance(returned, int):
-        return returned >= _SUSPICIOUS
+        return returned >= _POISON_REDELIVERIES
     return delivery.redelivered  # a classic queue does not count
 
 
@@ -347,7 +347,7 @@ def _advice(at: str, obstacle: CloseReason) -> str:
     )
 
 
-def _ends_as_heartbeat(delivery: Delivery) -> bool:
+def _ack_if_heartbeat(delivery: Delivery) -> bool:
     """Acknowledge one of Debezium's heartbeats. False: it is something else."""
     is_heartbeat = delivery.routing_key.startswith(HEARTBEAT)
     if is_heartbeat:

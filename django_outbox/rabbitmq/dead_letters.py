@@ -102,7 +102,7 @@ class RabbitMQDeadLetters:
     ) -> Visit:
         """Ask ``decide`` about each letter, and do what it says."""
         with _asking(self._connection) as broker:
-            _wait_for_turn(broker, queue)
+            _lock_queue(broker, queue)
             visit = Visit(total=_count(broker, queue))
             if visit.total:
                 self._refuse_delivery_limit(broker, queue)
@@ -269,7 +269,7 @@ def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
     return DeadLettersUnavailable(f"RabbitMQ does not let {queue!r} be looked at: {reason.text}")
 
 
-def _wait_for_turn(broker: AskingConnection, queue: str) -> None:
+def _lock_queue(broker: AskingConnection, queue: str) -> None:
     """One visit at a time: a second one would see only what the first has left.
 
     The lock is a queue that belongs to this connection, and ends with it.

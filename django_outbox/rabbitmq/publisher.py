@@ -63,17 +63,17 @@ class RabbitMQOptions:
 
 
 class ConfirmingPublisher:
-    """Publishes messages and waits for the broker's word on each. What a message becomes is up to subclasses."""
+    """Publishes messages and waits for the confirm of each. What a message becomes is up to subclasses."""
 
     supports_concurrent_publish: ClassVar[bool] = True
 
     def __init__(self, alias: str, options: RabbitMQOptions) -> None:
         self._alias = alias
         self._options = options
-        self._begin()
+        self._reset()
         _publishers.add(self)
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         """Without a connection; in a child process too.
 
         The parent's thread does not exist there, its socket must not be shut down from there, and whoever
@@ -88,7 +88,7 @@ class ConfirmingPublisher:
         return timedelta(seconds=self._options.longest_publish)
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send one batch and wait for the broker's word on each message; raises nothing."""
+        """Send one batch and wait for the confirm of each message; raises nothing."""
         try:
             outgoing, receipts = self._encode(messages)
             return receipts + (self.send(outgoing) if outgoing else [])
@@ -191,13 +191,13 @@ class ConfirmingPublisher:
 _publishers: weakref.WeakSet[ConfirmingPublisher] = weakref.WeakSet()
 
 
-def _begin_in_child() -> None:
+def _reset_after_fork() -> None:
     for publisher in list(_publishers):
-        publisher._begin()
+        publisher._reset()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_begin_in_child)
+    os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 class RabbitMQPublisher(ConfirmingPublisher):
@@ -359,7 +359,7 @@ _BACKLOG_PAUSE: Final = 0.005
 #: What the broker took before it blocked the connection is still confirmed: wait this long for it.
 _BLOCKED_GRACE: Final = 1.0
 #: Of a batch's time, how much may pass before the broker is probed.
-_DOUBT: Final = 0.75
+_PROBE_AFTER: Final = 0.75
 _NO_ANSWER: Final = CloseReason("the broker does not answer")
 #: The broker's answer to a probe by a user who may not write to the default exchange.
 _ACCESS_REFUSED: Final = 403
@@ -381,7 +381,7 @@ class ConfirmingConnection(Connection):
         self._is_ready = False
         self._last_tag = 0
         self._blocked: CloseReason | None = None
-        self._is_write_ordered = False
+        self._is_write_scheduled = False
         super().__init__(options, name)
 
     def send(self, batch: PendingConfirms) -> None:
@@ -418,8 +418,10 @@ class ConfirmingConnection(Connection):
         if reason:
             batch.finish(reason)
             return
-        wait = batch.confirm_timeout * _DOUBT
-        self._batches[batch] = self.loop.call_later(wait, partial(self._doubt, batch))
+        wait = batch.confirm_timeout * _PROBE_AFTER
+        self._batches[batch] = self.loop.call_later(
+            wait, partial(self._probe_before_timeout, batch)
+        )
         if batch.messages:
             self._write()
         else:
@@ -428,16 +430,16 @@ class ConfirmingConnection(Connection):
     def _write(self) -> None:
         """Hand over a slice of the first batch that is not written, and the next in the loop's next turn."""
         batch = next((each for each in self._batches if not each.is_written), None)
-        if batch is None or not self._is_ready or self._blocked or self._is_write_ordered:
+        if batch is None or not self._is_ready or self._blocked or self._is_write_scheduled:
             return
         is_congested = self.backlog > _BACKLOG_BYTES
         if not is_congested:
             self._write_slice(batch)
-        self._is_write_ordered = True
+        self._is_write_scheduled = True
         self.loop.call_later(_BACKLOG_PAUSE if is_congested else 0, self._write_on)
 
     def _write_on(self) -> None:
-        self._is_write_ordered = False
+        self._is_write_scheduled = False
         self._write()
 
     def _write_slice(self, batch: PendingConfirms) -> None:
@@ -514,7 +516,7 @@ class ConfirmingConnection(Connection):
         for batch in list(self._batches):
             self._end_batch(batch, reason)
 
-    def _doubt(self, batch: PendingConfirms) -> None:
+    def _probe_before_timeout(self, batch: PendingConfirms) -> None:
         """Probe the broker before the confirm timeout, to tell a broker outage from a failed message."""
         probe = PendingConfirms((), 0)
         self._batches[probe] = None
@@ -532,7 +534,9 @@ class ConfirmingConnection(Connection):
             self._end_batch(batch, CloseReason(reason, outcome))
             self._end_batch(probe)
 
-        self._batches[batch] = self.loop.call_later(batch.confirm_timeout * (1 - _DOUBT), time_out)
+        self._batches[batch] = self.loop.call_later(
+            batch.confirm_timeout * (1 - _PROBE_AFTER), time_out
+        )
 
     def _probe(self, probe: PendingConfirms) -> None:
         """Publish to a queue that does not exist, then ask for an answer, on a channel of its own.

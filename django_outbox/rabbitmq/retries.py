@@ -48,7 +48,7 @@ def first_routing_key(delivery: Delivery) -> str:
 
 
 class Republisher:
-    """Republishes deliveries and acknowledges them. What finds no place stays unacknowledged and is tried again.
+    """Republishes deliveries and acknowledges them. Without a confirm they are held and tried again.
 
     Belongs to the thread that handles. Its connection is its own, because a broker that runs out of memory
     stops to read from whoever publishes, and the acks of good messages must still get through. The prefetch

@@ -137,7 +137,7 @@ class Subscription(Connection):
         self._deliveries: SimpleQueue[Delivery | None] = SimpleQueue()
         self._acks = threading.Lock()  # guards the window and the flag
         self._window = AckWindow()
-        self._is_flush_ordered = False
+        self._is_flush_scheduled = False
         self._channel: Any = None
         self._has_begun = threading.Event()
         super().__init__(options, _NAME, self._on_delivery)
@@ -178,10 +178,10 @@ class Subscription(Connection):
         """
         with self._acks:
             is_urgent = self._window.done(tag) == max(self._prefetch // 2, 1)
-            is_ordered, self._is_flush_ordered = self._is_flush_ordered, True
+            is_scheduled, self._is_flush_scheduled = self._is_flush_scheduled, True
         if is_urgent:
             self.call(self._flush)
-        elif not is_ordered:
+        elif not is_scheduled:
             self.call(self._flush_soon)
 
     def flush(self) -> None:
@@ -288,7 +288,7 @@ class Subscription(Connection):
 
     def _flush(self) -> None:
         with self._acks:
-            self._is_flush_ordered = False
+            self._is_flush_scheduled = False
             acks = self._window.take()
         # On a channel that is closing, acks are void: the broker delivers again.
         with suppress(exceptions.AMQPError):

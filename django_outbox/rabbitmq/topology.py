@@ -127,7 +127,7 @@ class WorkQueue(ConsumedQueue):
 
     @property
     def is_ordered(self) -> bool:
-        """Whether a message that fails holds back the ones behind it instead of waiting aside."""
+        """Whether a message that fails holds back the ones behind it instead of going to a wait queue."""
         return self.partitions > 0
 
     @property
