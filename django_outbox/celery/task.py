@@ -21,6 +21,7 @@ from celery.exceptions import (
     SoftTimeLimitExceeded,
 )
 from celery.signals import worker_process_shutdown
+from celery.utils.log import current_process_index  # type: ignore[attr-defined] # not in the stubs
 from celery.utils.time import maybe_make_aware
 from kombu import Connection, Exchange, Queue, pools
 
@@ -475,7 +476,9 @@ class ConsumerMixin:
 
     def _process_recorded(self, message: Message) -> Result:
         """Process what may be a poison message: see consumers/attempts.py."""
-        record = AttemptRecord(message, (self.declared,), f"at work: {self.declared.name}")
+        # In every pool but prefork a task's crash ends the worker itself, with the acks that it has not sent yet.
+        is_kept = current_process_index() is None
+        record = AttemptRecord(message, (self.declared,), f"at work: {self.declared.name}", is_kept)
         # An outage that is waited for in place may have kept this delivery's own record from being deleted.
         if not getattr(self.request, "outbox_recorded", False) and (
             unfinished := record.unfinished(self.retry_policy.max_attempts)

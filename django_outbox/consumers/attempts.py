@@ -41,6 +41,11 @@ class AttemptRecord:
     consumers: Sequence[Consumer]
     name: str
     """Stands where inbox rows have their consumer: each queue or task has a record of its own."""
+    is_kept: bool = False
+    """Whether the record of an attempt that ended its process stays until the next attempt, or until it is pruned.
+
+    For receivers that cannot flush their acks: a delivery whose ack is lost would make the same attempt again.
+    """
 
     def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
         """The number of the attempt that was recorded before and has no result, and what became of it.
@@ -48,7 +53,7 @@ class AttemptRecord:
         None: there is none, and the message can be handled.
         """
         attempt = self._recorded_attempt()
-        if not attempt:
+        if not attempt or (self.is_kept and attempt < self.message.attempt):
             return None
         # In this order: what is committed in between is found by the second.
         at_work = any(self._is_locked(each) for each in self.consumers)
@@ -56,9 +61,11 @@ class AttemptRecord:
         if missing and (at_work or (attempt >= max_attempts and self._may_be_at_work(missing))):
             reason = "another worker may still be at this attempt"
             return attempt, Failed(Failure.POSTPONED, reason, _ASK_AGAIN)
-        self._delete()
         if not missing:
+            self._delete()
             return attempt, Processed.DUPLICATE
+        if not self.is_kept:
+            self._delete()
         return attempt, Failed(Failure.RAISED, "its worker's process ended")
 
     @contextmanager
@@ -71,6 +78,8 @@ class AttemptRecord:
         }
         with suppress(DatabaseError, MessageInProgress):
             InboxTable(self._alias).add(self.name[:100], row)
+            if self.is_kept:
+                self._rows.filter(sequence__lt=attempt).update(sequence=attempt)
         try:
             yield
         except Exception:

@@ -8,6 +8,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery
+from celery.exceptions import Retry
 from django.db import OperationalError, transaction
 
 from django_outbox import current_context, enqueue
@@ -184,3 +185,27 @@ def test_a_class_of_ones_own_is_a_consumer(database: Database, app: Celery) -> N
     assert task(received()) == "handled"
     assert ProcessedMessage.objects.get().consumer == "invoices"
     assert task.retry_policy.max_attempts == 5
+
+
+def test_an_attempt_that_ended_the_whole_worker_is_not_made_again_when_an_ack_is_lost(
+    database: Database, app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a pool of threads two poison messages lost each other's acks, and multiplied without end."""
+    monkeypatch.setattr("django_outbox.celery.task._count_repeats", lambda: None)
+    app.conf.task_always_eager = False
+    poison, made = received(), []
+
+    @app.task(base=ConsumerTask, name="ledger.book", shared=False, max_attempts=2)
+    def book(message: Message) -> None:
+        made.append(message.attempt)
+        raise SystemExit
+
+    for retries in (0, 0, 0, 1, 0, 1, 1):
+        event = json.loads(to_celery(poison, book.name).body)[0][0]
+        delivery = {"called_directly": False, "delivery_info": {"redelivered": True}}
+        book.push_request(id=str(poison.id), args=[event], retries=retries, **delivery)
+        with pytest.raises((SystemExit, Retry, RejectMessage)) as ended:
+            book(event)
+        book.pop_request()
+    assert made == [1, 2]
+    assert ended.match("its worker's process ended, attempt 2 of 2")
