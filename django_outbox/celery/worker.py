@@ -137,6 +137,13 @@ class ConsumerRequest(Request):
         if not self.acknowledged:  # Celery rejects a hard time limit twice
             super().reject(requeue=requeue)
 
+    def _success_was_stored(self) -> bool:
+        """Have the message of a lost process come again, whatever the result backend says: the inbox decides.
+
+        The task id is the event's, so the success that Celery 5.7 looks for may be another task's.
+        """
+        return False
+
 
 # Which queues the consumer tasks of the loaded Celery app read, for the system checks.
 

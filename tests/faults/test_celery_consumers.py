@@ -413,6 +413,18 @@ def test_killed_after_the_commit_it_is_a_duplicate(
     assert booked(message) == 1
 
 
+def test_a_killed_process_loses_no_event_that_another_task_has_succeeded_with(
+    database: Database, plant: Plant, workers: Workers, tmp_path: Any
+) -> None:
+    """Both calls have the event's id, under which Celery 5.7 found a success and acknowledged."""
+    message = order(do="die", until=2)
+    worker = start(workers, plant, CELERY_RESULT_BACKEND=f"file://{tmp_path}")
+    plant.call(message, "ledger.class", retries=1)
+    wait_for_ends(worker, 1)
+    plant.call(message, BOOK)
+    wait_until(lambda: booked(message) == 2, "both tasks have booked it")
+
+
 def test_the_whole_worker_is_killed_and_the_next_one_goes_on(
     database: Database, plant: Plant, workers: Workers, tmp_path: Any
 ) -> None:
