@@ -409,7 +409,8 @@ class Receiver(ABC, Generic[D]):
         if not is_wanted:
             self._warn_of_unwanted(queue, message.topic)
         if queue.acknowledges_unwanted and not is_wanted:
-            self.settle(received.delivery, Ack(Processed.HANDLED), message.attempt)
+            # Not HANDLED: no handler ran, so Kafka's next record may still be what ended the last process.
+            self.settle(received.delivery, Ack(Processed.DUPLICATE), message.attempt)
             message_unwanted.send_robust(sender=None, queue=queue.name, message=message)
         else:
             self._carry_out(received, dispose_unknown(message, is_ordered=queue.is_ordered))
