@@ -29,8 +29,7 @@ from django_outbox.amqp import is_brokers
 from django_outbox.celery.calls import sent_by_celery
 from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempts import AttemptRecord
-from django_outbox.consumers.delivery import report_failure
+from django_outbox.consumers.delivery import AttemptRecord, report_failure
 from django_outbox.consumers.headers import (
     DEAD_AT,
     POISON,
@@ -475,7 +474,7 @@ class ConsumerMixin:
             )
 
     def _process_recorded(self, message: Message) -> Result:
-        """Process what may be a poison message: see consumers/attempts.py."""
+        """Process what may be a poison message: see ``AttemptRecord``."""
         # In every pool but prefork a task's crash ends the worker itself, with the acks that it has not sent yet.
         is_kept = current_process_index() is None
         record = AttemptRecord(message, (self.declared,), f"at work: {self.declared.name}", is_kept)

@@ -19,8 +19,8 @@ from time import monotonic
 from typing import ClassVar, Final, Generic, Protocol, TypeVar
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempts import AttemptRecord
 from django_outbox.consumers.delivery import (
+    AttemptRecord,
     deliver,
     deliver_batch,
     dispose,
@@ -85,7 +85,7 @@ class Received(Generic[D]):
     message: Message = field(repr=False)
     consumers: tuple[Consumer, ...]
     may_be_poison: bool = False
-    """Whether attempts on this delivery are to be recorded: see consumers/attempts.py."""
+    """Whether attempts on this delivery are to be recorded: see ``AttemptRecord``."""
     too_early: timedelta = timedelta(0)
     """What is left of the delay that an earlier attempt asked for."""
 

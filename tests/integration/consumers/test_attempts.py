@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from django_outbox.consumers import Consumer, Mode, Processed, process_once
-from django_outbox.consumers.attempts import AttemptRecord
+from django_outbox.consumers.delivery import AttemptRecord
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
