@@ -166,12 +166,6 @@ class TaskCall:
     """Whether a call that no queue takes is to be kept."""
 
 
-def load_app(path: Any) -> Celery:
-    """The Celery app of this path. Raises what its import raises."""
-    found: Celery = find_app(path)
-    return found
-
-
 def speaks_amqp(app: Celery) -> bool:
     """Whether the app's broker is RabbitMQ."""
     return bool(app.connection_for_write().transport.driver_type == "amqp")
@@ -183,9 +177,15 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
         return TaskRoute(options.exchange, options.routing_key or topic)
     if app is None:
         return TaskRoute("", options.queue)
-    return _as_celery_would(
-        app.amqp.router.route({"queue": options.queue} if options.queue else {}, task)
-    )
+    route = app.amqp.router.route({"queue": options.queue} if options.queue else {}, task)
+    queue: Any = route.get("queue")
+    exchange, key = route.get("exchange"), route.get("routing_key")
+    kind = getattr(getattr(queue, "exchange", None), "type", None) or "direct"
+    if queue is not None and kind == "direct" and not (exchange and key):
+        return TaskRoute("", queue.name, queue)
+    if exchange is None:
+        exchange, key = queue.exchange.name, key or queue.routing_key
+    return TaskRoute(exchange or "", key or "", queue)
 
 
 def connection_options(app: Celery) -> dict[str, Any]:
@@ -200,17 +200,6 @@ def connection_options(app: Celery) -> dict[str, Any]:
         options["TLS"] = {name: path for name, path in files.items() if path}
         options["TLS"]["verify"] = connection.ssl.get("cert_reqs") != ssl.CERT_NONE
     return options
-
-
-def _as_celery_would(route: dict[str, Any]) -> TaskRoute:
-    queue: Any = route.get("queue")
-    exchange, key = route.get("exchange"), route.get("routing_key")
-    kind = getattr(getattr(queue, "exchange", None), "type", None) or "direct"
-    if queue is not None and kind == "direct" and not (exchange and key):
-        return TaskRoute("", queue.name, queue)
-    if exchange is None:
-        exchange, key = queue.exchange.name, key or queue.routing_key
-    return TaskRoute(exchange or "", key or "", queue)
 
 
 def _url(url: str, *, tls: bool) -> str:
@@ -455,7 +444,8 @@ class TaskPublisher(ABC):
 
     @cached_property
     def _app(self) -> Celery | None:
-        return load_app(self._options.app) if self._options.app else None
+        app: Any = self._options.app  # the stubs know of paths only
+        return find_app(app) if app else None
 
     @cached_property
     def _kombu(self) -> KombuTaskSender | None:
@@ -505,7 +495,7 @@ class CeleryPublisher(TaskPublisher):
         read, problems = read_options(alias, options)
         if read.app:
             try:
-                load_app(read.app)
+                find_app(options["APP"])
             except Exception as error:  # whatever the import of somebody's module raises
                 where = f"OUTBOX['PUBLISHERS'][{alias!r}]['APP']"
                 problems.append(

@@ -51,6 +51,7 @@ from django_outbox.consumers.policy import (
     RetryLater,
     disposition_of,
 )
+from django_outbox.consumers.receiver import refuse_too_large
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases.errors import is_retryable, lost_connection
 from django_outbox.exceptions import (
@@ -133,16 +134,6 @@ def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
             **options,
             **_wait_options(task.request, options),
         }
-
-
-def send_again(task: Any, countdown: float) -> Any:
-    """Send the message again with no attempt counted; the signature that was sent. Raises whatever
-    the transport raises."""
-    given = {"countdown": countdown, "headers": copied_headers(task.request)}
-    with sending(task, given) as options:
-        signature = task.signature_from_request(retries=task.request.retries, **options)
-        signature.apply_async()
-    return signature
 
 
 def dead_letter(task: Any, reason: str) -> bool:
@@ -313,7 +304,10 @@ class ConsumerMixin:
                         reason,
                         extra=self._extra("delivery_waits", reason),
                     )
-                    self._wait(delay)
+                    try:
+                        time.sleep(delay.total_seconds())
+                    except SoftTimeLimitExceeded:
+                        self._send_again(delay, is_counted=False)
                 case again:
                     logger.warning(
                         "%s: message %r comes again in %.1f s: %s",
@@ -499,11 +493,7 @@ class ConsumerMixin:
             task=self.declared.name,
             attempt=self._attempts,
         )
-        size, largest = len(message.body.encode()), outbox_settings().max_message_bytes
-        if size > largest:
-            raise MalformedMessage(
-                "body", f"has {size:,} bytes; OUTBOX['MAX_MESSAGE_BYTES'] allows {largest:,}"
-            )
+        refuse_too_large(message.body.encode())
         return message
 
     def _extra(self, event: str, reason: str) -> dict[str, Any]:
@@ -538,8 +528,12 @@ class ConsumerMixin:
         countdown = delay.total_seconds()
         if is_counted or not is_delivery(self.request):
             raise self.retry(countdown=countdown)
+        task: Any = self
+        given = {"countdown": countdown, "headers": copied_headers(self.request)}
         try:
-            signature = send_again(self, countdown)
+            with sending(self, given) as options:
+                signature = task.signature_from_request(retries=self.request.retries, **options)
+                signature.apply_async()
         except Exception as error:
             raise self._requeue(class_name(error)) from None
         raise Retry(f"Postponed for {countdown:.1f} s", sig=signature)
@@ -573,12 +567,6 @@ class ConsumerMixin:
         with contextlib.suppress(SoftTimeLimitExceeded):
             time.sleep(_REQUEUE_DELAY)
         return Reject(f"the message could not be sent again: {reason}", requeue=True)
-
-    def _wait(self, delay: timedelta) -> None:
-        try:
-            time.sleep(delay.total_seconds())
-        except SoftTimeLimitExceeded:
-            self._send_again(delay, is_counted=False)
 
 
 class ConsumerTask(ConsumerMixin, Task):  # type: ignore[misc, type-arg] # generic in the stubs only

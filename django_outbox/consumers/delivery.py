@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 from uuid import UUID
@@ -74,10 +75,7 @@ def deliver_batch(
 
     With ``in_order`` those behind the first that comes again are left alone, and have none.
     """
-
-    def report(message: Message, error: Exception, failed: Failed) -> None:
-        report_failure(consumer, message, error, failed)
-
+    report = partial(report_failure, consumer)
     results = process_batch(consumer, messages, report, in_order=in_order)
     return [
         dispose(consumer, message, result)
