@@ -56,7 +56,7 @@ class CallPublisher(TaskPublisher):
         if self._app is not None and self._app.conf.task_send_sent_event:
             sent = {each.message_id for each in receipts if each.outcome is Outcome.CONFIRMED}
             calls = [stored_call(message) for message in messages if message.id in sent]
-            _wait_for(partial(_tell, self._app, calls), ends - monotonic())
+            _run_with_timeout(partial(_send_task_sent_events, self._app, calls), ends - monotonic())
         returned = {receipt.message_id for receipt in receipts if receipt.is_unroutable}
         if not returned:
             return receipts
@@ -107,7 +107,7 @@ class CallPublisher(TaskPublisher):
         """Make the queues on RabbitMQ; returns those that were made in this time."""
         made: list[str] = []
         if names and self._app is not None and speaks_amqp(self._app):
-            _wait_for(partial(self._make, names, made), seconds)
+            _run_with_timeout(partial(self._make, names, made), seconds)
         self._declared.update(made)
         return set(made)
 
@@ -128,8 +128,8 @@ class CallPublisher(TaskPublisher):
                     made.append(name)
 
 
-def _wait_for(work: Callable[[], None], seconds: float) -> None:
-    """Do it, and wait no longer than that, nor than ``_TIMEOUT``. Raises nothing: the round has been sent.
+def _run_with_timeout(work: Callable[[], None], seconds: float) -> None:
+    """Start ``work``; wait at most ``seconds`` and ``_TIMEOUT``. Raises nothing: the round has been sent.
 
     kombu has no time-out for the whole, and another relay may send the round's calls once its lease is over.
     """
@@ -139,7 +139,7 @@ def _wait_for(work: Callable[[], None], seconds: float) -> None:
         thread.join(min(max(seconds, 0), _TIMEOUT))
 
 
-def _tell(app: Any, calls: Iterable[StoredCall]) -> None:
+def _send_task_sent_events(app: Any, calls: Iterable[StoredCall]) -> None:
     """Tell monitors that the tasks were sent, as Celery does: to whoever listens, once."""
     retrying = {"retry": True, "retry_policy": app.conf.task_publish_retry_policy}
     with suppress(Exception), app.producer_or_acquire() as producer:

@@ -47,24 +47,24 @@ ORDER_KEY: Final = "outbox-order-key"
 # Which calls become rows.
 
 #: The relay itself, where beat runs it: a row would wait for the relay that it is to start.
-_RELAYS_OWN: Final = "django_outbox.tasks.*"
-_is_left_alone: ContextVar[bool] = ContextVar("django_outbox_call_left_alone", default=False)
+_OWN_TASKS: Final = "django_outbox.tasks.*"
+_is_sent_by_celery: ContextVar[bool] = ContextVar("django_outbox_call_left_alone", default=False)
 
 
 @contextmanager
 def sent_by_celery() -> Iterator[None]:
     """Have Celery itself send the calls of this block."""
-    token = _is_left_alone.set(True)
+    token = _is_sent_by_celery.set(True)
     try:
         yield
     finally:
-        _is_left_alone.reset(token)
+        _is_sent_by_celery.reset(token)
 
 
 def becomes_row(app: Any, task: str) -> bool:
     """Whether a call made now becomes a row. Raises ``NotInTransaction`` where the settings want an error."""
     settings = outbox_settings().celery
-    if _is_left_alone.get() or any(matches(p, task) for p in (_RELAYS_OWN, *settings.exclude)):
+    if _is_sent_by_celery.get() or any(matches(p, task) for p in (_OWN_TASKS, *settings.exclude)):
         return False
     in_worker = app.current_worker_task is not None
     if database_for(outbox_alias()).is_in_transaction or settings.outside_transaction == "enqueue":
@@ -98,7 +98,7 @@ def send_task_message(
     """In place of ``app.amqp.send_task_message``, which is ``send``."""
     if not becomes_row(app, name):
         return send(producer, name, message, **options)
-    kept = _Keeper(
+    kept = _CapturingProducer(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
     )
     send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
@@ -143,7 +143,7 @@ def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
     return flags.to_bytes(2, "big") + b"".join(pieces)
 
 
-class _Keeper(Producer):
+class _CapturingProducer(Producer):
     """A producer that is its own channel, and keeps what is published."""
 
     def __init__(self, connection: Any, *, is_mandatory: bool) -> None:
@@ -172,7 +172,7 @@ class _Keeper(Producer):
         headers: Mapping[str, Any] | None = None,
         properties: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
-        """What a channel is asked for first."""
+        """As a kombu channel's: the message, here in a form that JSON can hold."""
         raw = body.encode(content_encoding or "utf-8") if isinstance(body, str) else body
         given = {
             "priority": priority,
@@ -186,7 +186,7 @@ class _Keeper(Producer):
         }
 
     def basic_publish(self, message: dict[str, Any], **options: Any) -> None:
-        """What it is asked for then. Raises ``UnsendableMessage`` for what RabbitMQ can never be sent."""
+        """Keep the message. Raises ``UnsendableMessage`` for what RabbitMQ can never be sent."""
         broker: Any = self.connection
         if broker.transport.driver_type == "amqp":
             encoded(message["headers"], message["properties"])
@@ -197,11 +197,11 @@ class _Keeper(Producer):
         }
 
     def _keep_event(self, kind: str, fields: dict[str, Any], *args: Any, **options: Any) -> None:
-        """Note that people want to know when the task is sent."""
+        """Keep the ``task-sent`` event, for the relay to send."""
         self.message["sent_event"] = fields
 
 
-def _write(database: Database, task: str, message: Any, kept: _Keeper) -> None:
+def _write(database: Database, task: str, message: Any, kept: _CapturingProducer) -> None:
     __traceback_hide__ = True
     # In Celery's first protocol the body says what the headers say in the second.
     details = message.headers if "id" in message.headers else message.body

@@ -43,7 +43,7 @@ from django_outbox.rabbitmq.publisher import (
 )
 from django_outbox.routing import matches, pattern_regex
 
-# The options of the Celery publisher, read and judged.
+# The options of the Celery publisher, read and validated.
 
 _KEYS: Final = CONNECTION_KEYS | {
     "APP",
@@ -211,19 +211,19 @@ def _url(url: str, *, tls: bool) -> str:
     return f"amqp{'s' * tls}://{user}:{password}@{parts['hostname'] or 'localhost'}:{port}/{vhost}"
 
 
-# Task messages to whatever broker a Celery app has, through kombu. RabbitMQ has amqp.py.
+# Task messages to brokers other than RabbitMQ, through kombu.
 
 #: Seconds until a connection that is not made counts as failed.
 _CONNECT_TIMEOUT: Final = 4
 #: What Redis answers because of the queue's key. Its other refusals (full, read-only, without its
 #: replicas, failing over) are about the server, whatever the message.
-_OF_ONE_QUEUE: Final = frozenset({"WRONGTYPE", "NoPermissionError"})
+_QUEUE_ERRORS: Final = frozenset({"WRONGTYPE", "NoPermissionError"})
 #: The properties for which a channel of kombu has parameters of their own.
-_OF_KOMBU: Final = ("priority", "content_type", "content_encoding")
+_KOMBU_PARAMETERS: Final = ("priority", "content_type", "content_encoding")
 
 
 class KombuTaskSender:
-    """Sends task messages one after the other; a send that returned is the broker's word.
+    """Sends task messages one after the other; a send that returned counts as confirmed.
 
     Redis and its like have no confirms beyond that, and lose with their memory what they did not
     write to disk: docs/howto/celery.md.
@@ -265,7 +265,7 @@ class KombuTaskSender:
             try:
                 self._open()
             except Exception as error:  # each transport has errors of its own
-                return _trouble(error)
+                return _outage_reason(error)
             finally:
                 self._drop()
         return ""
@@ -280,13 +280,13 @@ class KombuTaskSender:
         try:
             connection = self._open()
         except Exception as error:
-            return Receipt(message.id, Outcome.BROKER_DOWN, _trouble(error))
+            return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
         try:
             channel: Any = connection.default_channel  # the stubs know none of its methods
             if address.queue is not None:
                 maybe_declare(address.queue, channel)
             others = dict(call.properties)
-            properties = {name: others.pop(name, None) for name in _OF_KOMBU}
+            properties = {name: others.pop(name, None) for name in _KOMBU_PARAMETERS}
             channel.basic_publish(
                 channel.prepare_message(
                     call.body, headers=dict(call.headers), properties=others, **properties
@@ -298,9 +298,11 @@ class KombuTaskSender:
             self._drop()
             down: Any = (*connection.connection_errors, OSError)
             if isinstance(error, down):
-                return Receipt(message.id, Outcome.BROKER_DOWN, _trouble(error))
-            if isinstance(error, connection.channel_errors) and not _OF_ONE_QUEUE & _words(error):
-                reason = f"the broker takes nothing: {' '.join(sorted(_words(error)))}"
+                return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
+            if isinstance(error, connection.channel_errors) and not _QUEUE_ERRORS & _error_codes(
+                error
+            ):
+                reason = f"the broker takes nothing: {' '.join(sorted(_error_codes(error)))}"
                 return Receipt(message.id, Outcome.BROKER_DOWN, reason)
             return Receipt(message.id, Outcome.FAILED, f"kombu raised {type(error).__name__}")
         return Receipt(message.id, Outcome.CONFIRMED)
@@ -328,16 +330,15 @@ class KombuTaskSender:
                 connection.release()
 
 
-def _trouble(error: Exception) -> str:
+def _outage_reason(error: Exception) -> str:
     # No text of theirs: some transports quote the URL with its password.
     return f"the broker cannot be reached: {type(error.__cause__ or error).__name__}"
 
 
-def _words(error: Exception) -> set[str]:
+def _error_codes(error: Exception) -> set[str]:
     """The kind of a refusal: the error's class and, where the text begins with one, Redis's code."""
-    answer = str(error).rpartition("caused error: ")[
-        2
-    ]  # before it stands the command, with its values
+    # The command, with its values, stands before these words.
+    answer = str(error).rpartition("caused error: ")[2]
     code = answer.partition(" ")[0]
     return {type(error).__name__} | ({code} if code.isupper() and code.isalpha() else set())
 
@@ -398,9 +399,7 @@ class TaskPublisher(ABC):
                 found = self.call_of(message)
             except UnsendableMessage as error:
                 found = Receipt(message.id, Outcome.REJECTED, str(error))
-            except (
-                Exception
-            ) as error:  # whatever is wrong with a message concerns only that message
+            except Exception as error:  # it concerns this message only
                 reason = f"it cannot be encoded ({type(error).__name__})"
                 found = Receipt(message.id, Outcome.REJECTED, reason)
             if isinstance(found, TaskCall):
@@ -435,7 +434,7 @@ class TaskPublisher(ABC):
             return unexpected_error(self._alias, error, [call.message for call in calls])
 
     def _sender_for(self, exchange: str, is_mandatory: bool) -> ConfirmingPublisher:
-        """Of each exchange its own: the broker closes the channel over one that is missing."""
+        """One sender per exchange: the broker closes the channel over one that is missing."""
         with self._lock:
             if (exchange, is_mandatory) not in self._senders:
                 options = replace(self._rabbitmq_options, mandatory=is_mandatory)

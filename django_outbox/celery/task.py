@@ -125,7 +125,7 @@ def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
     )
     if confirming.transport.driver_type != "amqp":
         with sent_by_celery():
-            yield {**options, **_one_step(confirming, options)}
+            yield {**options, **_visibility_options(confirming, options)}
         return
     with sent_by_celery(), pools.connections[confirming].acquire(block=True) as connection:
         yield {
@@ -176,7 +176,7 @@ def dead_letter(task: Any, reason: str) -> bool:
     return True
 
 
-def _one_step(connection: Any, options: dict[str, Any]) -> dict[str, Any]:
+def _visibility_options(connection: Any, options: dict[str, Any]) -> dict[str, Any]:
     """The first part of a wait that is too long for a worker's memory.
 
     Redis and its like deliver again what a worker has held for longer than ``visibility_timeout``.
@@ -286,7 +286,7 @@ class ConsumerMixin:
             _count_repeats()
             if left := still_to_wait(self.request.headers or {}):
                 self._send_again(left, is_counted=False)
-        patient_until = time.monotonic() + self._patience
+        deadline = time.monotonic() + self._outage_timeout
         while True:
             result, error = self._attempt(argument, args, kwargs)
             match disposition_of(result, self._attempts, self.retry_policy):
@@ -295,7 +295,7 @@ class ConsumerMixin:
                 case GiveUp(reason):
                     raise self._give_up(reason, error)
                 case Postpone(delay, reason, is_outage=True) if (
-                    time.monotonic() + delay.total_seconds() < patient_until
+                    time.monotonic() + delay.total_seconds() < deadline
                 ):
                     # Every message that is fetched meanwhile would fail as well.
                     logger.warning(
@@ -518,7 +518,7 @@ class ConsumerMixin:
         return int(self.request.retries or 0) + 1
 
     @property
-    def _patience(self) -> float:
+    def _outage_timeout(self) -> float:
         """Seconds to wait in place for the database: a hard time limit would charge the message."""
         limit = (self.request.timelimit or (None,))[0] or self.time_limit
         return min(_OUTAGE_TIMEOUT, limit / 2) if limit else _OUTAGE_TIMEOUT

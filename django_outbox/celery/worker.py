@@ -46,11 +46,11 @@ class LoseNoMessage(bootsteps.Step):
 
 
 def _guarded_handler(consumer: Any, create: Callable[[], Any]) -> Callable[[Any], Any]:
-    """Celery's handler of received messages, behind a look at each of them."""
+    """Celery's handler of received messages, behind a validation of each."""
     handle = create()
 
     def on_task_received(message: Any) -> Any:
-        task, fault = _judge(message)
+        task, fault = _task_and_fault(message)
         if not fault:
             if task not in consumer.strategies:
                 # Celery rejects the message, and logs its body and its headers, which show the arguments.
@@ -74,7 +74,7 @@ def _is_lost_connection(error: Exception, consumer: Any) -> bool:
     return isinstance(error, consumer.connection_errors) and not isinstance(error, KeyError)
 
 
-def _judge(message: Any) -> tuple[str, str]:
+def _task_and_fault(message: Any) -> tuple[str, str]:
     """Which task a message names, and what is wrong with it; empty: nothing that can be seen here."""
     task = message.headers.get("task")
     try:
@@ -117,11 +117,8 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
     message.reject_log_error(logger, consumer.connection_errors)
 
 
-# The worker's view of one delivery to a consumer task: when it is acknowledged.
-
-
 class ConsumerRequest(Request):
-    """The worker's view of one delivery.
+    """The worker's view of one delivery to a consumer task: when it is acknowledged.
 
     Celery requeues the message of a lost process or of a hard time limit, at once and without end. The
     task itself brings it to an end: see ``ConsumerMixin._process_recorded``.

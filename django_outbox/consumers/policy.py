@@ -156,13 +156,13 @@ def combined(dispositions: Sequence[Disposition]) -> Disposition:
 # everything that was handed over comes back with one more delivery counted. Messages that nobody came to
 # would reach the queue's delivery limit that way, and its dead-letter queue.
 
-#: Of the time-out, what the messages in hand may take when they are chosen, and what is too much.
-_AIM: Final = 0.5
-_TOO_MUCH: Final = 0.75
-#: Subscribing anew returns what is in hand, so it has to be worth it.
-_WORTH_IT: Final = 4
+#: Shares of the time-out that prefetched messages may take: when the prefetch is chosen, and before it is reduced.
+_TARGET_SHARE: Final = 0.5
+_MAX_SHARE: Final = 0.75
+#: Subscribing anew requeues the prefetched messages, so the prefetch grows by this factor or not at all.
+_MIN_GROWTH: Final = 4
 #: The mean follows about so many of the newest messages.
-_REMEMBERED: Final = 20
+_WINDOW: Final = 20
 
 
 class Prefetch:
@@ -171,7 +171,7 @@ class Prefetch:
     def __init__(self, wanted: int, queues: int, timeout: float) -> None:
         """``queues`` share one thread; ``timeout`` is in seconds."""
         self.size = wanted
-        """What is in force."""
+        """The current prefetch."""
         self.seconds = 0.0
         """What a message takes, on average."""
         self._wanted, self._queues, self._timeout = wanted, queues, timeout
@@ -179,20 +179,20 @@ class Prefetch:
 
     @property
     def fitting(self) -> int:
-        """What would be right now: at least one."""
+        """The prefetch that fits the measured time: at least one."""
         if not self.seconds:
             return self._wanted
-        fits = int(_AIM * self._timeout / self.seconds / self._queues)
+        fits = int(_TARGET_SHARE * self._timeout / self.seconds / self._queues)
         return max(1, min(self._wanted, fits))
 
     def measured(self, seconds: float, messages: int) -> None:
         """Take note of how long it took to handle so many messages."""
         for _ in range(messages):
-            self._measured = min(self._measured + 1, _REMEMBERED)
+            self._measured = min(self._measured + 1, _WINDOW)
             self.seconds += (seconds / messages - self.seconds) / self._measured
 
     def is_wrong(self, in_hand: int) -> bool:
         """Whether to subscribe anew: what is in hand takes too long, or far more would fit."""
-        if in_hand * self.seconds > _TOO_MUCH * self._timeout:
+        if in_hand * self.seconds > _MAX_SHARE * self._timeout:
             return self.fitting < self.size
-        return self.size < self._wanted and self.fitting >= _WORTH_IT * self.size
+        return self.size < self._wanted and self.fitting >= _MIN_GROWTH * self.size

@@ -91,7 +91,7 @@ class Received(Generic[D]):
 
     @property
     def most_attempts(self) -> int:
-        """How many attempts the most patient of its consumers makes."""
+        """The highest ``max_attempts`` among its consumers."""
         return max(retry_policy(consumer).max_attempts for consumer in self.consumers)
 
     @property
@@ -181,12 +181,12 @@ class Receiver(ABC, Generic[D]):
         return None
 
     def defer(self, received: Received[D]) -> None:
-        """Have a delivery wait on whose delay is not over."""
+        """Have a delivery wait for the rest of its retry delay."""
         delivery = received.delivery
         self.wait(delivery, received.too_early, partial(self.handle, [delivery]))
 
     def resume(self, delivery: D) -> None:
-        """Its lane waits no longer: more of it may be delivered."""
+        """Resume the delivery's lane, which waits no longer."""
 
     def goes_on(self) -> bool:
         """Whether to begin with another delivery. Those that are not settled come again, here or elsewhere."""

@@ -219,7 +219,7 @@ def run_task(message: Message) -> None:
             _note_error(run, raised, failed, is_final=is_finished)
     # Not while the exception is being handled: Django's own receiver would log its text, which may hold values.
     if is_finished:
-        _tell_finished(message, run)
+        _send_task_finished(message, run)
     if isinstance(error, SystemExit):
         raise RuntimeError("the task has called sys.exit()") from error
     if error is not None:
@@ -240,7 +240,7 @@ def give_up(message: Message, reason: str) -> None:
         now: Any = DatabaseNow()
         run.status, run.finished_at = TaskResultStatus.FAILED, now
         run.save(update_fields=["status", "finished_at", "errors"])
-        _tell_finished(message, run)
+        _send_task_finished(message, run)
 
 
 def _given_up(reason: str) -> dict[str, str]:
@@ -348,8 +348,8 @@ def _is_given_up(message: Message, failed: Failed) -> bool:
     return False
 
 
-def _tell_finished(message: Message, run: TaskRun) -> None:
-    # Whoever cannot find the task, or its key, has no result to tell of.
+def _send_task_finished(message: Message, run: TaskRun) -> None:
+    # There is no result where the task cannot be imported or its key is missing.
     with suppress(Exception):
         result = _result_of(message, run)
         signals.task_finished.send_robust(type(result.task.get_backend()), task_result=result)

@@ -151,7 +151,7 @@ KEPT_HEADERS = frozenset(
     }
 )
 #: Headers that mean nothing without the body they describe.
-_OF_THE_BODY = frozenset(
+_BODY_HEADERS = frozenset(
     {"content-disposition", "content-encoding", "content-language", "content-type", "etag"}
 )
 _REMEDY = (
@@ -181,7 +181,7 @@ class Reservation:
         __traceback_hide__ = True
         kept = KEPT_HEADERS.union(name.lower() for name in extra)
         if body is None:
-            kept -= _OF_THE_BODY
+            kept -= _BODY_HEADERS
         headers = {name: value for name, value in response.items() if name.lower() in kept}
         try:
             stored = self._reserved_row().update(
@@ -284,7 +284,7 @@ def _replay(found: StoredResponse) -> HttpResponse:
     return replay
 
 
-# @idempotent_request: a client may send a request again without fearing that it counts twice.
+# The decorator.
 #
 # The behaviour of draft-ietf-httpapi-idempotency-key-header and of Stripe's interface: same key and
 # same request gives the stored response, same key and another request 422, still in progress 409,
