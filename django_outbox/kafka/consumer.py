@@ -358,13 +358,16 @@ class GroupReceiver(Receiver[Delivery]):
             if reason:
                 log_given_up(_event_id(delivery), self._queue.name, reason)
         self._failures = 0
-        if disposition != Ack(Processed.DUPLICATE):
+        # Only a new inbox row shows that no process got further: a record that fails does so after every restart.
+        if isinstance(disposition, Ack) and disposition.processed is not Processed.DUPLICATE:
             delivery.partition.proven += 1
         with suppress(KafkaException):  # the partition was taken away in between
             self._client.store_offsets(offsets=[delivery.partition.at(delivery.offset + 1)])
 
     def flush(self) -> None:
         """Commit the stored offsets. If that of a retried record were lost, it would come back beside its copy."""
+        if self._probe_at != inf:
+            return  # in an outage each commit would block for session.timeout.ms
         # It fails where none is stored, or the group has gone on without this process.
         with suppress(KafkaException):
             self._client.commit(asynchronous=False)

@@ -226,6 +226,18 @@ def test_a_poison_message_takes_no_stored_offsets_with_it(
     assert group.committed() == 1
 
 
+def test_a_poison_message_behind_one_that_fails_does_not_bring_that_one_back(
+    database: Database, kafka: KafkaBroker, workers: Workers
+) -> None:
+    """After every restart the first became one more dead letter, and no attempt of the second was counted."""
+    group = Group(kafka, partitions=1)
+    consumer = start(workers, group)
+    group.publish(order(do="reject"), order(do="die"))
+    wait_until(lambda: not consumer.is_alive, "the poison has ended its consumer")
+    assert group.committed() == 1
+    assert ProcessedMessage.objects.get().consumer == f"at work from {group.queue}"
+
+
 def test_where_order_need_not_be_kept_a_message_that_fails_waits_aside(
     database: Database, kafka: KafkaBroker, workers: Workers
 ) -> None:
