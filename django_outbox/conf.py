@@ -214,6 +214,28 @@ def flag(value: Any) -> bool:
     return value
 
 
+def seconds(value: Any) -> float:
+    """An option that is a time: a timedelta or a number of seconds, above zero."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise WrongValue("must be a timedelta or a number of seconds.")
+    if not 0 < value <= 86_400:
+        raise WrongValue("must be more than 0 seconds and at most a day.")
+    return float(value)
+
+
+def whole(least: int) -> Callable[[Any], int]:
+    """Converts a whole number that is not below ``least``."""
+
+    def convert(value: Any) -> int:
+        if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= 10_000:
+            raise WrongValue(f"must be a whole number from {least} to 10,000.")
+        return value
+
+    return convert
+
+
 def _dict(value: Any, *, example: str) -> Mapping[str, Any]:
     if not isinstance(value, Mapping):
         raise WrongValue(f"must be a dict: {example}.")

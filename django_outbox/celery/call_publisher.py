@@ -22,10 +22,10 @@ from django_outbox.celery.publisher import (
     TaskRoute,
     speaks_amqp,
 )
+from django_outbox.conf import Problem, seconds
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt
-from django_outbox.publishers.options import Problem, seconds
 from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT
 
 #: What Celery puts before a routing key so that RabbitMQ delays the message, a bit for each of 28 queues.

@@ -30,10 +30,10 @@ from kombu.utils.url import parse_url
 from django_outbox.amqp import PERSISTENT
 from django_outbox.celery.calls import encoded
 from django_outbox.celery.format import to_celery
+from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
-from django_outbox.publishers.options import OptionReader, Problem, WrongOption, flag, seconds, text
 from django_outbox.rabbitmq.frames import Outgoing, utf8
 from django_outbox.rabbitmq.options import CONNECTION_KEYS, read_connection_options
 from django_outbox.rabbitmq.publisher import (
@@ -86,7 +86,7 @@ class CeleryOptions:
 def read_options(alias: str, options: Mapping[str, Any]) -> tuple[CeleryOptions, list[Problem]]:
     """The options, and all that is wrong with them as (problem, hint)."""
     where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
-    reader = OptionReader(options, where)
+    reader = SettingsReader(options, where)
     nothing: Mapping[str, str] = {}
     read = CeleryOptions(
         tasks=reader.read("TASKS", _tasks, nothing, required=_TASKS_HINT),
@@ -107,7 +107,7 @@ def read_options(alias: str, options: Mapping[str, Any]) -> tuple[CeleryOptions,
     return read, reader.problems
 
 
-def _find_contradictions(reader: OptionReader, read: CeleryOptions) -> None:
+def _find_contradictions(reader: SettingsReader, read: CeleryOptions) -> None:
     if read.app and read.connection:
         reader.add(
             f"{reader.where} has both 'APP' and {sorted(read.connection)[0]!r}.",
@@ -127,14 +127,14 @@ def _find_contradictions(reader: OptionReader, read: CeleryOptions) -> None:
 
 def _tasks(value: Any) -> Mapping[str, str]:
     if not isinstance(value, Mapping) or not value:
-        raise WrongOption("must be a dict: topic pattern -> name of a task.", _TASKS_HINT)
+        raise WrongValue("must be a dict: topic pattern -> name of a task.", _TASKS_HINT)
     for pattern, task in value.items():
         if not isinstance(task, str) or not task:
-            raise WrongOption("names a task that is not a non-empty string.", _TASKS_HINT)
+            raise WrongValue("names a task that is not a non-empty string.", _TASKS_HINT)
         try:
             pattern_regex(pattern if isinstance(pattern, str) else "")
         except ValueError as error:
-            raise WrongOption(f"is wrong: {error}") from None
+            raise WrongValue(f"is wrong: {error}") from None
     return dict(value)
 
 

@@ -19,11 +19,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
-from django_outbox.conf import Problem, SettingsReader, WrongValue, text
+from django_outbox.conf import Problem, SettingsReader, WrongValue, seconds, text, whole
 from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.publishers.options import seconds, whole
 from django_outbox.routing import matches, overlap, pattern_regex
 
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)

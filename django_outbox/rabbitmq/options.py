@@ -21,10 +21,10 @@ from django_outbox.conf import (
     Problem,
     SettingsReader,
     WrongValue,
+    seconds,
     text,
     unknown_key,
 )
-from django_outbox.publishers.options import seconds
 
 
 @dataclass(frozen=True, slots=True)

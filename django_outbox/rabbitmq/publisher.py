@@ -23,11 +23,10 @@ from uuid import UUID, uuid4
 from pika import exceptions, spec
 
 from django_outbox.amqp import SHORT_STRING_BYTES
-from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, text
+from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
-from django_outbox.publishers.options import seconds
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.frames import Outgoing, encoded_properties, publish_frames, utf8
 from django_outbox.rabbitmq.options import (

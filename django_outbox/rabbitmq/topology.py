@@ -34,11 +34,11 @@ from django_outbox.conf import (
     WrongValue,
     outbox_settings,
     text,
+    whole,
 )
 from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
-from django_outbox.publishers.options import whole
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal, why_lost
 from django_outbox.rabbitmq.options import (
     CONNECTION_KEYS,
