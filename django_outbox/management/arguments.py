@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, ArgumentTypeError, _ArgumentGroup
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import datetime, timedelta
 from time import monotonic
 from typing import Any, ClassVar, NamedTuple
@@ -183,22 +184,29 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
         )
     type_, _, id_ = (options["aggregate"] or "").partition(":")
     chosen = options.get("status") or [statuses[0]]
-    return Selection(
+    return replace(
+        # An age counts from the database's now, by which the messages were stamped.
+        shared_selection(options, lambda: read_clock(outbox_alias())),
         statuses=frozenset(Status(status) for status in chosen),
-        topics=tuple(options["topic"] or ()),
         aggregate_type=type_,
         aggregate_id=id_,
-        error=options["error"] or "",
-        since=_moment(options["since"]),
-        until=_moment(options["until"]),
-        message_ids=tuple(options["message_ids"] or ()),
         correlation_id=(options["correlation_id"] or "").strip(),
     )
 
 
-def _moment(given: datetime | timedelta | None) -> datetime | None:
-    # An age counts from the database's now, by which the messages were stamped.
-    return read_clock(outbox_alias()) - given if isinstance(given, timedelta) else given
+def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> Selection:
+    """What the options of ``add_shared_filters`` choose. An age counts back from ``now()``."""
+    since, until = (
+        now() - given if isinstance(given, timedelta) else given
+        for given in (options["since"], options["until"])
+    )
+    return Selection(
+        topics=tuple(options["topic"] or ()),
+        error=options["error"] or "",
+        since=since,
+        until=until,
+        message_ids=tuple(options["message_ids"] or ()),
+    )
 
 
 # What ``outbox_requeue``, ``outbox_discard`` and ``outbox_replay`` have in common.

@@ -23,7 +23,6 @@ from django_outbox.logs import messages_in_words
 from django_outbox.messages import Message, json_fault
 from django_outbox.operations.selection import Selection
 from django_outbox.publishers.registry import configured_brokers
-from django_outbox.routing import matches
 
 logger = logging.getLogger("django_outbox.operations.dead_letters")
 
@@ -52,20 +51,6 @@ def count_dead_letters() -> dict[str, int | None]:
         return dict.fromkeys(queues)
 
 
-def is_selected(letter: DeadLetter, selection: Selection) -> bool:
-    """Whether the filters choose the letter. Those that count are topic, error, time (of giving up) and id."""
-    given_up_at = letter.given_up_at
-    return (
-        (not selection.topics or any(matches(each, letter.topic) for each in selection.topics))
-        and selection.error.lower() in letter.reason.lower()
-        and (not selection.message_ids or letter.id in selection.message_ids)
-        and (
-            selection.since is None or (given_up_at is not None and given_up_at >= selection.since)
-        )
-        and (selection.until is None or (given_up_at is not None and given_up_at < selection.until))
-    )
-
-
 @dataclass(frozen=True, slots=True)
 class FoundLetters:
     """The letters of one queue that a selection chooses."""
@@ -88,7 +73,7 @@ def find(
     letters: list[DeadLetter] = []
 
     def note(letter: DeadLetter) -> Decision:
-        if is_selected(letter, selection):
+        if selection.selects(letter):
             letters.append(letter if with_bodies else replace(letter, body=b""))
         return Decision.KEEP
 
@@ -115,7 +100,7 @@ def change(
         nonlocal seen
         seen += 1
         progress(seen)
-        if not is_selected(letter, selection):
+        if not selection.selects(letter):
             return Decision.KEEP
         logger.info(
             "%s in %r: %s%s",

@@ -13,12 +13,13 @@ from django.db import connections
 from django.db.models import Q
 from django.utils.translation import gettext as _
 
+from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.states import MessageState
-from django_outbox.routing import pattern_regex
+from django_outbox.routing import matches, pattern_regex
 from django_outbox.times import with_zone
 
 
@@ -142,6 +143,17 @@ class Selection:
             return found
         after, before = rows_of_time(among.db, self.since, self.until)
         return run(replace(self, after=after, before=before or 0))
+
+    def selects(self, letter: DeadLetter) -> bool:
+        """Whether the filters choose the letter. It has topic, error, time (of giving up) and id."""
+        given_up_at = letter.given_up_at
+        return (
+            (not self.topics or any(matches(each, letter.topic) for each in self.topics))
+            and self.error.lower() in letter.reason.lower()
+            and (not self.message_ids or letter.id in self.message_ids)
+            and (self.since is None or (given_up_at is not None and given_up_at >= self.since))
+            and (self.until is None or (given_up_at is not None and given_up_at < self.until))
+        )
 
     def parts(self) -> Iterator[tuple[str, str, str]]:
         """Each filter that is given: its name, label and value. A person's value is left out."""

@@ -19,6 +19,7 @@ from django_outbox.management.arguments import (
     add_shared_filters,
     interruption_in_words,
     outbox_errors_in_words,
+    shared_selection,
 )
 from django_outbox.operations.dead_letters import (
     FoundLetters,
@@ -33,7 +34,6 @@ from django_outbox.times import shown, spoken
 
 #: Letters of one reason and topic that are named; ``-v 2`` names all.
 _NAMED: Final = 3
-_FILTERS: Final = ("topic", "error", "since", "until", "message_ids")
 _DONE: Final = {Decision.REQUEUE: "Requeued", Decision.DISCARD: "Discarded"}
 
 
@@ -137,7 +137,9 @@ class Command(BaseCommand):
 
 def _selection(options: dict[str, Any]) -> Selection:
     """The letters that the options choose. Raises ``CommandError`` where they say nothing or too much."""
-    given = [name for name in _FILTERS if options[name]]
+    # Consumers write down when they give up, each by its own clock.
+    selection = shared_selection(options, lambda: datetime.now(UTC))
+    given = selection != Selection()
     if options["all"] and given:
         raise CommandError("--all is for every letter: leave it out, or leave out the filters.")
     if options["decision"] is not None and not given and not options["all"]:
@@ -149,18 +151,7 @@ def _selection(options: dict[str, Any]) -> Selection:
         raise CommandError(
             "Why? They are gone for good: say --reason. It is logged with each letter."
         )
-    return Selection(
-        topics=tuple(options["topic"] or ()),
-        error=options["error"] or "",
-        since=_moment(options["since"]),
-        until=_moment(options["until"]),
-        message_ids=tuple(options["message_ids"] or ()),
-    )
-
-
-def _moment(given: datetime | timedelta | None) -> datetime | None:
-    # Consumers write down when they give up, each by its own clock.
-    return datetime.now(UTC) - given if isinstance(given, timedelta) else given
+    return selection
 
 
 def _list(found: FoundLetters, named: int) -> Iterator[str]:
