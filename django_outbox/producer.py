@@ -27,7 +27,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT, NewMessage
-from django_outbox.encryption.crypto import WRAPPER
+from django_outbox.encryption.jwe import WRAPPER
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import EventType
 from django_outbox.event_types.sealing import seal_members, tag_of

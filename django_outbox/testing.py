@@ -23,7 +23,7 @@ from django_outbox.consumers.registry import consumers_for
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.crypto import WRAPPER, open_member
+from django_outbox.encryption.jwe import WRAPPER, open_member
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import sealed_members

@@ -25,7 +25,7 @@ from django_outbox.amqp import SHORT_STRING_BYTES, headers_problem
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.encryption.conf import DEFAULT, encryption_settings
-from django_outbox.encryption.crypto import WRAPPER, member_kid
+from django_outbox.encryption.jwe import WRAPPER, member_kid
 from django_outbox.event_types.registry import EventType, find_event_type, latest_version
 from django_outbox.event_types.schemas import member_at, unescape_step
 from django_outbox.event_types.sealed_member import SealedMember

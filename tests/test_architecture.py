@@ -44,6 +44,7 @@ PURE = [
     "consumers.policy",
     "cloudevents",
     "encryption.crypto",
+    "encryption.jwe",
     "encryption.keyrings",
     "encryption.normalisers",
     "messages",

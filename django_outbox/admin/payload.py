@@ -20,8 +20,8 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption.conf import keyring_if_configured
-from django_outbox.encryption.crypto import WRAPPER, is_wrapper, member_kid
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.jwe import WRAPPER, is_wrapper, member_kid
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import open_members, personal_members
 from django_outbox.event_types.sensitive_fields import Member

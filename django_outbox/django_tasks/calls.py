@@ -37,8 +37,8 @@ from django_outbox.consumers.registry import (
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.crypto import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.fingerprints import verify_for_writing
+from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.exceptions import MessageInProgress, OutboxError
 from django_outbox.logs import class_name, where_raised
 from django_outbox.messages import Message

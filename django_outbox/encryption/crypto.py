@@ -17,14 +17,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from django_outbox.encryption.exceptions import DecryptionFailed
-from django_outbox.encryption.jwe import WRAPPER as WRAPPER
 from django_outbox.encryption.jwe import decode_bytes, encode_bytes
-from django_outbox.encryption.jwe import is_wrapper as is_wrapper
-from django_outbox.encryption.jwe import member_kid as member_kid
-from django_outbox.encryption.jwe import open_member as open_member
 from django_outbox.encryption.jwe import parse_jwks as parse_jwks  # a documented import path
-from django_outbox.encryption.jwe import seal_member as seal_member
-from django_outbox.encryption.jwe import wrap as wrap
 from django_outbox.encryption.keyrings import (
     KID_CHARACTERS,
     KID_LENGTH,

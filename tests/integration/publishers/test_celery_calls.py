@@ -31,7 +31,7 @@ from django_outbox import conf, enqueue
 from django_outbox.contrib.celery import send_through_outbox, use_topology_queues
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.encryption.crypto import WRAPPER
+from django_outbox.encryption.jwe import WRAPPER
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     NoRoute,
