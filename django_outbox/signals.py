@@ -48,7 +48,7 @@ messages_pruned = Signal()
 _NAMED = 5
 
 
-def tell_published(messages: Sequence[Message]) -> None:
+def send_message_published(messages: Sequence[Message]) -> None:
     """Log and send that these messages are published."""
     logger.debug(
         "Published %s.",
@@ -58,7 +58,7 @@ def tell_published(messages: Sequence[Message]) -> None:
     message_published.send_robust(sender=None, messages=list(messages))
 
 
-def tell_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
+def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
     """Log and send that these attempts failed; the messages are due again later."""
     for messages, reason, fields in _by_topic_and_reason(failed):
         logger.warning(
@@ -79,7 +79,7 @@ def tell_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
         )
 
 
-def tell_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
+def send_message_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
     """Log and send that these messages are given up until somebody acts."""
     for messages, reason, fields in _by_topic_and_reason(dead):
         logger.error(
@@ -99,7 +99,7 @@ def tell_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
         )
 
 
-def tell_lease_lost(messages: Sequence[Message]) -> None:
+def send_lease_lost(messages: Sequence[Message]) -> None:
     """Log and send that another relay has taken these rows over, and publishes them as well."""
     logger.warning(
         "Lost the lease of %s before the outcome was settled (%s): LEASE is too short for what"
@@ -113,7 +113,7 @@ def tell_lease_lost(messages: Sequence[Message]) -> None:
     )
 
 
-def tell_breaker_opened(publisher: str, reason: str) -> None:
+def send_breaker_opened(publisher: str, reason: str) -> None:
     """Log and send that this publisher's broker takes no messages."""
     logger.error(
         "The broker of %r is down: %s. Its messages wait; no attempt is charged.",
@@ -124,7 +124,7 @@ def tell_breaker_opened(publisher: str, reason: str) -> None:
     breaker_opened.send_robust(sender=None, publisher=publisher, reason=reason)
 
 
-def tell_breaker_closed(publisher: str, open_for: timedelta) -> None:
+def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
     """Log and send that this publisher's broker takes messages again."""
     seconds = open_for.total_seconds()
     logger.warning(
@@ -136,7 +136,7 @@ def tell_breaker_closed(publisher: str, open_for: timedelta) -> None:
     breaker_closed.send_robust(sender=None, publisher=publisher, open_for=open_for)
 
 
-def tell_pruned(deleted: Mapping[str, int]) -> None:
+def send_messages_pruned(deleted: Mapping[str, int]) -> None:
     """Log and send how many rows of each kind were older than their retention and are deleted."""
     total = sum(deleted.values())
     if total:
@@ -163,3 +163,13 @@ def _by_topic_and_reason(
 def _named(messages: Sequence[Message]) -> str:
     named = ", ".join(f"{message.topic} {message.id}" for message in messages[:_NAMED])
     return named if len(messages) <= _NAMED else f"{named} and {len(messages) - _NAMED} more"
+
+
+# The names that programs written against 0.1.0 use.
+tell_published = send_message_published
+tell_failed = send_message_failed
+tell_dead = send_message_dead
+tell_lease_lost = send_lease_lost
+tell_breaker_opened = send_breaker_opened
+tell_breaker_closed = send_breaker_closed
+tell_pruned = send_messages_pruned

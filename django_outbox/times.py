@@ -58,8 +58,6 @@ def in_words(duration: timedelta) -> str:
     return " ".join(words)
 
 
-spoken = in_words
-
 # Parsing.
 
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}

@@ -29,7 +29,7 @@ from django_outbox.encryption.jwe import WRAPPER, member_kid
 from django_outbox.event_types.registry import EventType, find_event_type, latest_version
 from django_outbox.event_types.schemas import member_at, unescape_step
 from django_outbox.event_types.sealed_member import SealedMember
-from django_outbox.event_types.sealing import is_strange, sealed_members
+from django_outbox.event_types.sealing import is_foreign, sealed_members
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import (
     InvalidHeader,
@@ -368,7 +368,7 @@ def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = Fal
     if not is_copy and DEFAULT not in encryption_settings().providers:
         return
     for member in sealed_members(tree):
-        if is_strange(member, topic, message_id):
+        if is_foreign(member, topic, message_id):
             steps = map(unescape_step, member.pointer.split("/")[1:])
             place = _place(tuple(_Position(each) if each.isdecimal() else each for each in steps))
             kid = member_kid(member.value[WRAPPER])

@@ -30,7 +30,7 @@ from django_outbox.batches import (
 )
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import bounded
-from django_outbox.databases.bounded import Group, Question
+from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.claims import (
     EXPIRED,
     FAILED,
@@ -469,9 +469,9 @@ class Database(ABC):
         )
         return text, busy_params + free_params
 
-    def answers(self, questions: Sequence[Question]) -> tuple[Any, ...]:
-        """The database's time, and the answer to each question."""
-        return bounded.answers(self.connection, questions)
+    def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
+        """The database's time, and the result of each query."""
+        return bounded.scalars(self.connection, queries)
 
     def grouped(
         self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, most: int

@@ -17,7 +17,7 @@ from django.db.models import QuerySet
 from django_outbox.databases.clock import sql_of_now
 
 
-class Question(NamedTuple):
+class ScalarQuery(NamedTuple):
     """How many rows there are; or the value of the first one."""
 
     rows: QuerySet[Any, Any]
@@ -27,14 +27,14 @@ class Question(NamedTuple):
     """Asked for is the only value of the first row."""
 
 
-def answers(connection: BaseDatabaseWrapper, questions: Sequence[Question]) -> tuple[Any, ...]:
-    """The time, and the answer to each question: in one statement, so that all of it is of one moment."""
+def scalars(connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
+    """The time, and the result of each query: in one statement, so that all of it is of one moment."""
     now, params = sql_of_now(connection)
     columns, params = [now], [*params]
-    for question in questions:
-        sql, its_params = compiled(question.rows)
-        if not question.is_value:
-            where = f" WHERE {question.where}" if question.where else ""
+    for query in queries:
+        sql, its_params = compiled(query.rows)
+        if not query.is_value:
+            where = f" WHERE {query.where}" if query.where else ""
             sql = f"SELECT count(*) FROM ({sql}) AS counted{where}"
         columns.append(f"({sql})")
         params += its_params

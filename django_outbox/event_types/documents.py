@@ -181,7 +181,7 @@ def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
     return found
 
 
-def misfits(copies: Snapshot, published: Snapshot) -> list[str]:
+def incompatibilities(copies: Snapshot, published: Snapshot) -> list[str]:
     """Where the schemas that another service published are incompatible with their copies here.
 
     Topics that are not in both are left out: each service has some of its own.

@@ -135,7 +135,7 @@ def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
             yield from sealed_members(value, below)
 
 
-def is_strange(member: Member, topic: str, message_id: UUID | str) -> bool:
+def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
     """Whether the member was sealed for another event, under a key that this service cannot use."""
     __traceback_hide__ = True
     token = member.value[WRAPPER]

@@ -41,7 +41,7 @@ from django_outbox.databases.base import (
     inserted,
     processed_row,
 )
-from django_outbox.databases.bounded import Group, Question
+from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.capturing import log_class
 from django_outbox.databases.claims import (
     CLAIMED_COLUMNS,
@@ -411,15 +411,15 @@ class MongoDB(Database):
 
     # What people ask.
 
-    def answers(self, questions: Sequence[Question]) -> tuple[Any, ...]:
+    def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         with self.atomic():  # so that all of it is of one moment
-            return self._now(), *map(self._answer, questions)
+            return self._now(), *map(self._scalar, queries)
 
-    def _answer(self, question: Question) -> Any:
-        if question.is_value:
-            return next((value for row in question.rows for value in row.values()), None)
-        which = [{"$match": {question.where: True}}] if question.where else []
-        found = self._aggregate([question.rows], *which, {"$count": "number"})
+    def _scalar(self, query: ScalarQuery) -> Any:
+        if query.is_value:
+            return next((value for row in query.rows for value in row.values()), None)
+        which = [{"$match": {query.where: True}}] if query.where else []
+        found = self._aggregate([query.rows], *which, {"$count": "number"})
         return found[0]["number"] if found else 0
 
     def grouped(

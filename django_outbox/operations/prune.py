@@ -35,7 +35,7 @@ from django_outbox.models import (
     TaskRun,
 )
 from django_outbox.operations.archive import ArchiveInUse, configured_archive, parts_by_size
-from django_outbox.signals import tell_pruned
+from django_outbox.signals import send_messages_pruned
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +112,7 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
                         is_complete &= _delete(rows, chunk, ends, counts)
     finally:
         if not dry_run:
-            tell_pruned(dict(counts))
+            send_messages_pruned(dict(counts))
     return Pruned(
         **counts, partitions=partitions, others_at_work=others_at_work, is_complete=is_complete
     )

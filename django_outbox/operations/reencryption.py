@@ -36,7 +36,7 @@ from django_outbox.encryption.jwe import (
 )
 from django_outbox.encryption.rotation import Census, FailedRow, Step, Task
 from django_outbox.event_types.registry import all_event_types, find_event_type
-from django_outbox.event_types.sealing import is_strange, sealed_members, tag_of
+from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.models import OutboxMessage, Status, TaskRun
 from django_outbox.validation import byte_length, json_text
@@ -212,7 +212,7 @@ def _member_kids(row: _Row) -> Iterator[str]:
 def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
     """The sealed members, without those of another service's events that were passed on in this one."""
     for member in sealed_members(row.payload):
-        if not is_strange(member, row.topic, row.message_id):
+        if not is_foreign(member, row.topic, row.message_id):
             yield member
 
 

@@ -17,7 +17,7 @@ from django.db.models import Case, Max, Min, Q, QuerySet, When
 from django.db.models.functions import Substr
 
 from django_outbox.databases import database_for
-from django_outbox.databases.bounded import Question
+from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
@@ -177,8 +177,8 @@ def _between(after: int, before: int | None) -> Q:
 
 def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet]) -> list[bool]:
     """Whether each part has at most ``AT_ONCE`` rows."""
-    behind = [Question(rows.values("id")[AT_ONCE : AT_ONCE + 1]) for rows in parts]
-    _now, *numbers = database_for(alias).answers(behind)
+    behind = [ScalarQuery(rows.values("id")[AT_ONCE : AT_ONCE + 1]) for rows in parts]
+    _now, *numbers = database_for(alias).scalars(behind)
     return [number == 0 for number in numbers]
 
 

@@ -17,7 +17,7 @@ from django.db.models.functions import Left, TruncMinute
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.databases.bounded import Question, estimated_rows
+from django_outbox.databases.bounded import ScalarQuery, estimated_rows
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.models import (
     IsBlocked,
@@ -72,13 +72,13 @@ def count_messages(
     of_kind = waiting.not_leased().annotate(is_other=is_other).values("is_other")
     in_order = waiting.annotate(is_blocked=IsBlocked()).values("is_blocked")
     oldest_due = messages.due().order_by("available_at", "id").values("available_at")
-    now, oldest, pending, blocked, other_kind, *others = database_for(messages.db).answers(
+    now, oldest, pending, blocked, other_kind, *others = database_for(messages.db).scalars(
         [
-            Question(oldest_due[:1], is_value=True),
-            Question(waiting.values("id")[: COUNTED + 1]),
-            Question(in_order[:COUNTED], where="is_blocked"),
-            Question(of_kind[:COUNTED], where="is_other"),
-            *(Question(state.values("id")[: COUNTED + 1]) for state in states.values()),
+            ScalarQuery(oldest_due[:1], is_value=True),
+            ScalarQuery(waiting.values("id")[: COUNTED + 1]),
+            ScalarQuery(in_order[:COUNTED], where="is_blocked"),
+            ScalarQuery(of_kind[:COUNTED], where="is_other"),
+            *(ScalarQuery(state.values("id")[: COUNTED + 1]) for state in states.values()),
         ]
     )
     counts = dict(zip(states, map(Count, others), strict=True))
@@ -444,10 +444,10 @@ def _open_calls(now: datetime) -> OpenCalls:
     """The unresolved calls of every database that this project's consumers are known to write to."""
     number, oldest = 0, None
     for calls in unresolved_calls():
-        _now, its_number, updated_at = database_for(calls.db).answers(
+        _now, its_number, updated_at = database_for(calls.db).scalars(
             [
-                Question(calls.values("pk")[: COUNTED + 1]),
-                Question(calls.order_by("updated_at").values("updated_at")[:1], is_value=True),
+                ScalarQuery(calls.values("pk")[: COUNTED + 1]),
+                ScalarQuery(calls.order_by("updated_at").values("updated_at")[:1], is_value=True),
             ]
         )
         number += its_number

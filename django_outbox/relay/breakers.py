@@ -111,7 +111,7 @@ class Breakers:
     def _open(self, alias: str, reason: str, began: float) -> None:
         if self._breakers[alias].trip(monotonic(), began):
             self.outages[alias] = Outage(reason, datetime.now(UTC))
-            signals.tell_breaker_opened(alias, reason)
+            signals.send_breaker_opened(alias, reason)
 
     def _on_probe_result(self, alias: str, problem: str) -> None:
         if alias not in self.outages:  # the first probe
@@ -121,7 +121,7 @@ class Breakers:
         open_for = self._breakers[alias].probed(problem == "", monotonic())
         if open_for is not None:
             del self.outages[alias]
-            signals.tell_breaker_closed(alias, open_for)
+            signals.send_breaker_closed(alias, open_for)
         else:
             logger.warning(
                 "The broker of %r is still down: %s",

@@ -147,15 +147,15 @@ def _count(applied: list[tuple[Claimed, Settlement]], lost: int) -> Totals:
 def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> None:
     published = [each.message for each, settlement in applied if isinstance(settlement, Published)]
     if published:
-        signals.tell_published(published)
+        signals.send_message_published(published)
     failed = [(each, settlement) for each, settlement in applied if isinstance(settlement, Retry)]
     if failed:
-        signals.tell_failed(failed)
+        signals.send_message_failed(failed)
     dead = [(each, settlement) for each, settlement in applied if isinstance(settlement, Dead)]
     if dead:
-        signals.tell_dead(dead)
+        signals.send_message_dead(dead)
     if lost:
-        signals.tell_lease_lost([each.message for each in lost])
+        signals.send_lease_lost([each.message for each in lost])
 
 
 def prolong_lease(database: Database, batch: Batch, waiting: Set[int]) -> Batch:

@@ -30,7 +30,7 @@ from django_outbox.operations.dead_letters import (
     shortfall,
 )
 from django_outbox.operations.selection import Selection
-from django_outbox.times import shown, spoken
+from django_outbox.times import in_words, shown
 
 #: Letters of one reason and topic that are named; ``-v 2`` names all.
 _NAMED: Final = 3
@@ -185,4 +185,4 @@ def _age(letter: DeadLetter) -> str:
     if letter.given_up_at is None:
         return "nobody knows when"
     age = max(datetime.now(UTC) - letter.given_up_at, timedelta(0))
-    return f"{shown(letter.given_up_at)}, {spoken(age)} ago"
+    return f"{shown(letter.given_up_at)}, {in_words(age)} ago"

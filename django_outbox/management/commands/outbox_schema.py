@@ -9,7 +9,12 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from django_outbox.event_types.documents import Snapshot, breaking_changes, misfits, snapshot
+from django_outbox.event_types.documents import (
+    Snapshot,
+    breaking_changes,
+    incompatibilities,
+    snapshot,
+)
 from django_outbox.event_types.registry import all_event_types
 
 
@@ -59,7 +64,7 @@ class Command(BaseCommand):
         shared = sorted(current.keys() & published.keys())
         if not shared:
             raise CommandError(f"No topic of {path} is registered here.")
-        if found := misfits(current, published):
+        if found := incompatibilities(current, published):
             lines = "\n".join(f"  {each}" for each in found)
             raise CommandError(
                 f"The event types here are not those of {path}:\n{lines}\nTake over the schemas, and"

@@ -134,11 +134,11 @@ def test_in_a_batch_only_the_message_at_fault_has_failed(database, registry):
 
 
 def test_leases_breakers_and_pruning_are_counted(database, registry):
-    signals.tell_lease_lost([received(), received()])
-    signals.tell_breaker_opened("default", "connection refused")
+    signals.send_lease_lost([received(), received()])
+    signals.send_breaker_opened("default", "connection refused")
     assert value(registry, "leases_lost_total") == 2
     assert value(registry, "breaker_open", publisher="default") == 1
-    signals.tell_breaker_closed("default", timedelta(seconds=1))
+    signals.send_breaker_closed("default", timedelta(seconds=1))
     assert value(registry, "breaker_open", publisher="default") == 0
     long_ago = timezone.now() - timedelta(days=100)
     produce()
@@ -186,7 +186,7 @@ def test_without_a_database_the_other_metrics_are_served_and_it_comes_back(datab
     registry.register(OutboxCollector(max_age=0))
     outbox_metrics.install(registry, database=False)
     try:
-        signals.tell_lease_lost([received()])
+        signals.send_lease_lost([received()])
         caplog.clear()
         with database_away():
             for _ in range(2):
@@ -266,8 +266,8 @@ def test_processes_that_share_a_directory_are_summed_up(tmp_path):
         "from django_outbox import signals\n"
         "from django_outbox.contrib.prometheus import install\n"
         "install(database=False)\n"
-        "signals.tell_breaker_opened('default', 'gone')\n"
-        "signals.tell_pruned({'published': 2})\n"
+        "signals.send_breaker_opened('default', 'gone')\n"
+        "signals.send_messages_pruned({'published': 2})\n"
         "registry = CollectorRegistry()\n"
         "MultiProcessCollector(registry)\n"
         "print(generate_latest(registry).decode())\n"
