@@ -12,6 +12,7 @@ from celery.exceptions import QueueNotFound
 from celery.worker.request import Request
 
 from django_outbox.celery.task import ConsumerMixin, DeadLettered
+from django_outbox.consumers.headers import POISON
 from django_outbox.logs import class_name
 
 logger = logging.getLogger("django_outbox.consumers.celery")
@@ -122,7 +123,18 @@ class ConsumerRequest(Request):
 
     Celery requeues the message of a lost process or of a hard time limit, at once and without end. The
     task itself brings it to an end: see ``ConsumerMixin._process_recorded``.
+
+    Only the inbox decides what is a duplicate. The task id is the event's, so a success that Celery finds under
+    it in the result backend may be another task's.
     """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        request: Any = self.request_dict
+        delivery = request["delivery_info"]
+        if delivery["redelivered"] and self.task.app.conf.worker_deduplicate_successful_tasks:
+            # Celery skips only redelivered tasks. The task learns of the redelivery by the header.
+            delivery["redelivered"], request[POISON] = False, 1
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         error = getattr(exc_info.exception, "exc", exc_info.exception)
@@ -135,10 +147,7 @@ class ConsumerRequest(Request):
             super().reject(requeue=requeue)
 
     def _success_was_stored(self) -> bool:
-        """Have the message of a lost process come again, whatever the result backend says: the inbox decides.
-
-        The task id is the event's, so the success that Celery 5.7 looks for may be another task's.
-        """
+        """Celery 5.7 asks this when a process is lost, and acknowledges if so."""
         return False
 
 

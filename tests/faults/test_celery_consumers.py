@@ -416,7 +416,7 @@ def test_killed_after_the_commit_it_is_a_duplicate(
 def test_a_killed_process_loses_no_event_that_another_task_has_succeeded_with(
     database: Database, plant: Plant, workers: Workers, tmp_path: Any
 ) -> None:
-    """Both calls have the event's id, under which Celery 5.7 found a success and acknowledged."""
+    """Both calls have the event's id, under which Celery found a success: at the kill, and at the redelivery."""
     message = order(do="die", until=2)
     worker = start(workers, plant, CELERY_RESULT_BACKEND=f"file://{tmp_path}")
     plant.call(message, "ledger.class", retries=1)
