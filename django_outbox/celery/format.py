@@ -23,6 +23,7 @@ from django_outbox.cloudevents import (
 )
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import JSON_CONTENT_TYPE, Message
+from django_outbox.routing import matches
 
 #: What Celery logs, stores and shows in place of the arguments: never a payload.
 ARGS_REPR: Final = "(<CloudEvent>,)"
@@ -96,6 +97,11 @@ class TaskMessage:
     correlation_id: str
     content_type: str = JSON_CONTENT_TYPE
     content_encoding: str = CONTENT_ENCODING
+
+
+def task_for(tasks: Mapping[str, str], topic: str) -> str | None:
+    """The task that is called for a topic: that of the first pattern to match."""
+    return next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
 
 
 def to_celery(message: Message, task: str) -> TaskMessage:
@@ -172,6 +178,20 @@ def from_celery(
         own,
         attempt=attempt,
     )
+
+
+def is_task_message(headers: Mapping[str, Any]) -> bool:
+    """Whether a message in a queue calls a task with an event."""
+    return {"task", "ce-id"} <= headers.keys()
+
+
+def from_task_message(headers: Mapping[str, Any], body: bytes, task: str) -> Message:
+    """``from_celery`` for a message that no worker has decoded, such as a dead letter."""
+    try:
+        (argument,), _, _ = json.loads(body)
+    except (ValueError, TypeError):
+        raise MalformedMessage("task", "is not called with one argument, the event") from None
+    return from_celery(argument, headers=headers, task_id="", task=task)
 
 
 def _is_event(argument: object) -> TypeGuard[Mapping[str, Any]]:

@@ -29,7 +29,7 @@ from kombu.utils.url import parse_url
 
 from django_outbox.amqp import PERSISTENT
 from django_outbox.celery.calls import encoded
-from django_outbox.celery.format import to_celery
+from django_outbox.celery.format import task_for, to_celery
 from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
 from django_outbox.messages import Message
@@ -41,7 +41,7 @@ from django_outbox.rabbitmq.publisher import (
     ConfirmingPublisher,
     RabbitMQOptions,
 )
-from django_outbox.routing import matches, pattern_regex
+from django_outbox.routing import pattern_regex
 
 # The options of the Celery publisher, read and validated.
 
@@ -74,13 +74,6 @@ class CeleryOptions:
     mandatory: bool = True
     confirm_timeout: float = DEFAULT_CONFIRM_TIMEOUT.total_seconds()
     """Seconds."""
-
-    def task_for(self, topic: str) -> str | None:
-        """The name of the task that takes the topic."""
-        for pattern, task in self.tasks.items():
-            if matches(pattern, topic):
-                return task
-        return None
 
 
 def read_options(alias: str, options: Mapping[str, Any]) -> tuple[CeleryOptions, list[Problem]]:
@@ -507,7 +500,7 @@ class CeleryPublisher(TaskPublisher):
 
     def call_of(self, message: Message) -> TaskCall | Receipt:
         """The call of the message's task, with the event as its argument."""
-        task = self._options.task_for(message.topic)
+        task = task_for(self._options.tasks, message.topic)
         if task is None:
             reason = "no pattern in TASKS covers its topic"
             return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from django_outbox.amqp import from_amqp
-from django_outbox.celery.format import from_celery
+from django_outbox.celery.format import from_task_message, is_task_message
 from django_outbox.consumers.dead_letters import (
     DeadLetter,
     DeadLetterStore,
@@ -156,13 +156,9 @@ def shortfall(queue: str, visit: Visit) -> str:
 def read(letter: DeadLetter) -> Message:
     """The event in a letter, also in one that calls a Celery task. Raises ``MalformedMessage``."""
     headers = letter.properties.headers
-    if not {"task", "ce-id"} <= headers.keys():
-        return from_amqp(letter.properties, letter.body, routing_key=letter.topic)
-    try:
-        (argument,), _, _ = json.loads(letter.body)
-    except (ValueError, TypeError):
-        raise MalformedMessage("task", "is not called with one argument, the event") from None
-    return from_celery(argument, headers=headers, task_id="", task=letter.topic)
+    if is_task_message(headers):
+        return from_task_message(headers, letter.body, letter.topic)
+    return from_amqp(letter.properties, letter.body, routing_key=letter.topic)
 
 
 def _masked(message: Message) -> str:

@@ -16,6 +16,7 @@ from functools import partial
 from django.db.models import TextField
 from django.db.models.functions import Cast
 
+from django_outbox.celery.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_utc
 from django_outbox.exceptions import ReplayStopped
@@ -27,7 +28,7 @@ from django_outbox.operations.selection import every_message
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
-from django_outbox.routing import EVENT_KINDS, matches
+from django_outbox.routing import EVENT_KINDS
 
 _COLUMNS = (
     "message_id",
@@ -58,8 +59,7 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
 
 
 def _calls(tasks: Mapping[str, str], name: str, topic: str) -> bool:
-    # The publisher calls the first one that matches, whatever follows.
-    return name == next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
+    return task_for(tasks, topic) == name
 
 
 @dataclass(frozen=True, slots=True)
