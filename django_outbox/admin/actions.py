@@ -60,11 +60,12 @@ class MessageAction:
         """The name of the action, and of its permission: ``requeue_outboxmessage``."""
         return self.action.name
 
-    @property
-    def takes_now(self) -> Q:
+    def takes_now(self, selection: Selection | None = None) -> Q:
         """The condition for messages that the action would change now: none under a live lease."""
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
-        return self.action.takes & free
+        return (
+            self.action.takes if selection is None else self.action.takes_from(selection)
+        ) & free
 
     def report(self, done: Changed) -> str:
         """What was done, in words."""
@@ -122,7 +123,8 @@ ACTIONS = {
             gettext_lazy("Replay"),
             gettext_lazy(
                 "Published messages are sent again to every consumer, under the same message ids:"
-                " consumers with an inbox skip what they still remember. A Celery task runs again."
+                " consumers with an inbox skip what they still remember. A Celery task runs again, so a filter"
+                " takes it only by its id, its correlation id or its topic."
             ),
             ngettext_lazy("%d message replayed.", "%d messages replayed."),
             frozenset({MessageState.PUBLISHED}),
@@ -187,7 +189,9 @@ class Chosen:
         if self.selection is None:
             return among.filter(pk__in=self.ids).order_by("id")
         end = self.selection.before if self.up_to is None else self.up_to + 1
-        return replace(self.selection, before=end).search(action.takes_now, among=among)
+        return replace(self.selection, before=end).search(
+            action.takes_now(self.selection), among=among
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +233,7 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
     last = chosen.up_to
     if last is None:
         last = among.aggregate(last=Max("id"))["last"] or 0
-    conditions = (action.takes_now, Q(id__lte=last))
+    conditions = (action.takes_now(chosen.selection), Q(id__lte=last))
     found = chosen.selection.find(*conditions, among=among, most=MOST, seconds=SECONDS)
     end = found.looked_to or min(last, (found.selection.before or last + 1) - 1)
     chosen = Chosen((), found.selection, end, chosen.has_rest or end < last)
@@ -321,7 +325,7 @@ def _apply(
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
     if chosen.selection is None:
-        taken = among.filter(action.takes_now, pk__in=chosen.ids).order_by("id")
+        taken = among.filter(action.takes_now(), pk__in=chosen.ids).order_by("id")
         audit_rows(request, list(taken), str(action.title), reason)
     else:
         which = _("everything that matches: %s") % chosen.selection.describe()

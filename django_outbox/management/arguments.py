@@ -15,7 +15,6 @@ from uuid import UUID
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError
-from django.db.models import Q
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
@@ -251,7 +250,7 @@ class ActionCommand(BaseCommand):
             ProgressLine(self.stderr, options["verbosity"]) as progress,
         ):
             search = selection.search(
-                self.takes(selection),
+                self.action.takes_from(selection),
                 is_tried=self.action.is_for_tried,
                 on_progress=progress.looked_through,
             )
@@ -271,10 +270,6 @@ class ActionCommand(BaseCommand):
                 " Run this again in a moment.",
                 returncode=LEFT_ALONE,
             )
-
-    def takes(self, selection: Selection) -> Q:
-        """The condition that selected messages must meet for the action."""
-        return self.action.takes
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         """Apply the action to the messages that the search finds."""

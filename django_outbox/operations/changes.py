@@ -14,8 +14,8 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessageQuerySet, Status
 from django_outbox.operations.search import Search
-from django_outbox.operations.selection import every_message
-from django_outbox.routing import Kind
+from django_outbox.operations.selection import Selection, every_message
+from django_outbox.routing import CELERY_TASKS, EVENT_KINDS, Kind
 
 #: Rows a transaction: short enough that relays, which take turns with it, hardly wait.
 CHUNK = 1_000
@@ -191,6 +191,19 @@ class Action:
     is_for_tried: bool = False
     """Whether the action skips pending messages that were never tried."""
     keeps_reason: bool = False
+    reruns_tasks: bool = False
+    """Whether the action makes a Celery task run a second time: no inbox stops a call."""
+
+    def takes_from(self, selection: Selection) -> Q:
+        """``takes`` for a filter's messages. A Celery task runs again only where the filter names it."""
+        names_calls = (
+            selection.message_ids
+            or selection.correlation_id
+            or any(pattern.startswith(f"{CELERY_TASKS}.") for pattern in selection.topics)
+        )
+        if self.reruns_tasks and not names_calls:
+            return self.takes & Q(kind__in=EVENT_KINDS)
+        return self.takes
 
     def apply(
         self, messages: Messages, *, reason: str = "", progress: Progress | None = None
@@ -209,4 +222,6 @@ REQUEUE = Action(
     is_for_tried=True,
 )
 DISCARD = Action("discard", discard, Q(status__in=_UNPUBLISHED), _UNPUBLISHED, keeps_reason=True)
-REPLAY = Action("replay", replay, Q(status=Status.PUBLISHED), (Status.PUBLISHED,))
+REPLAY = Action(
+    "replay", replay, Q(status=Status.PUBLISHED), (Status.PUBLISHED,), reruns_tasks=True
+)

@@ -7,14 +7,11 @@ from collections import Counter
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db.models import Q
 
 from django_outbox.management.arguments import ActionCommand, MessageGroup
 from django_outbox.operations.changes import REPLAY, Changed, Progress
 from django_outbox.operations.replay_to_consumer import destination_of, replay_to_consumer
 from django_outbox.operations.search import Search
-from django_outbox.operations.selection import Selection
-from django_outbox.routing import CELERY_TASKS, EVENT_KINDS
 
 
 class Command(ActionCommand):
@@ -46,12 +43,6 @@ class Command(ActionCommand):
         if options["queue"] and not options["new_consumer"]:
             raise CommandError("--queue goes with --new-consumer NAME.")
         super().handle(*args, **options)
-
-    def takes(self, selection: Selection) -> Q:
-        names_calls = any(pattern.startswith(f"{CELERY_TASKS}.") for pattern in selection.topics)
-        if names_calls or selection.message_ids or selection.correlation_id:
-            return self.action.takes
-        return self.action.takes & Q(kind__in=EVENT_KINDS)
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         name, queue = options["new_consumer"], options["queue"]

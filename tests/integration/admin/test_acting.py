@@ -16,6 +16,7 @@ from django.utils import timezone
 from django_outbox.admin.actions import ACTIONS, Chosen, preview
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.changes import Action, Changed
+from django_outbox.routing import Kind
 from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, hours, in_flight, make
 
@@ -100,6 +101,24 @@ def test_published_messages_are_replayed_under_the_same_message_id(browse):
     confirm(client, "replay", ask(client, "replay", published, dead))
     assert statuses(published, dead) == [Status.PENDING, Status.DEAD]
     assert published.message_id == message_id
+
+
+def test_replaying_everything_runs_no_celery_task_again_unless_it_is_named(browse):
+    event = make(Status.PUBLISHED)
+    by_topic, by_hand = (
+        make(Status.PUBLISHED, topic=f"celery-task.{name}", kind=Kind.CELERY_TASK.value)
+        for name in ("charge", "mail")
+    )
+    client = browse("view", "replay")
+    page = everything(client, "replay", "state=published")
+    assert "1 message will be changed." in page.content.decode()
+    confirm(client, "replay", page)
+    assert statuses(event, by_topic, by_hand) == [Status.PENDING, *[Status.PUBLISHED] * 2]
+    confirm(
+        client, "replay", everything(client, "replay", f"state=published&topic={by_topic.topic}")
+    )
+    confirm(client, "replay", ask(client, "replay", by_hand))
+    assert statuses(by_topic, by_hand) == [Status.PENDING] * 2
 
 
 @pytest.mark.parametrize("act", ["requeue", "discard", "replay"])
