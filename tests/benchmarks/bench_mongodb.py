@@ -6,7 +6,7 @@
 - *drain*: messages a second of a relay whose publisher confirms at once, so that only the database works.
 
 Printed are medians, and the ratio within a round with its quartiles. MongoDB is a server of the benchmark's own, a
-replica set of one; install it with ``uv sync --group mongodb``.
+replica set of one; CONTRIBUTING.md says how to install it.
 """
 
 from __future__ import annotations
