@@ -366,6 +366,8 @@ class GroupReceiver(Receiver[Delivery]):
 
     def flush(self) -> None:
         """Commit the stored offsets. If that of a retried record were lost, it would come back beside its copy."""
+        if monotonic() >= self._probe_at:
+            self._probe()  # one lost connection is no outage yet
         if self._probe_at != inf:
             return  # in an outage each commit would block for session.timeout.ms
         # It fails where none is stored, or the group has gone on without this process.

@@ -62,3 +62,11 @@ def test_no_commit_is_waited_for_in_an_outage(receiver: GroupReceiver, client: M
     receiver._probe()
     receiver.flush()
     client.commit.assert_called_once_with(asynchronous=False)
+
+
+def test_one_lost_connection_does_not_keep_offsets_from_being_committed(
+    receiver: GroupReceiver, client: Mock
+) -> None:
+    receiver._on_error(KafkaError(KafkaError._TRANSPORT))
+    receiver.flush()
+    client.commit.assert_called_once_with(asynchronous=False)
