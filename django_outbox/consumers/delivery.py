@@ -47,6 +47,7 @@ from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import context
 from django_outbox.databases import database_for
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import lost_connection
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import MessageInProgress
@@ -249,7 +250,8 @@ class AttemptRecord:
         with suppress(DatabaseError, MessageInProgress):
             InboxTable(self._alias).add(self.name[:100], row)
             if self.is_kept:
-                self._rows.filter(sequence__lt=attempt).update(sequence=attempt)
+                earlier = self._rows.filter(sequence__lt=attempt)
+                earlier.update(sequence=attempt, processed_at=DatabaseNow())
         try:
             yield
         except Exception:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -102,3 +103,15 @@ def test_where_nothing_is_locked_the_last_attempt_has_as_long_as_the_broker_wait
     assert found[1].failure is Failure.POSTPONED
     ProcessedMessage.objects.update(processed_at=DatabaseNow() - timedelta(minutes=31))
     assert record.unfinished(3) == (3, ENDED)
+
+
+@pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+def test_a_kept_record_is_as_old_as_its_last_attempt(database: Database) -> None:
+    ledger = Consumer(name="ledger", handler=ignore, mode=Mode.SEEN)
+    record = replace(record_of(replace(received(), attempt=3), ledger), is_kept=True)
+    leave_behind(record, 2)
+    ProcessedMessage.objects.update(processed_at=DatabaseNow() - timedelta(minutes=31))
+    with record.recorded(3):
+        found = record.unfinished(3)
+    assert found is not None
+    assert found[1].failure is Failure.POSTPONED
