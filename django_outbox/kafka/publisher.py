@@ -121,7 +121,7 @@ class KafkaPublisher:
     """The publisher for Kafka. Options: docs/howto/kafka.md."""
 
     supports_concurrent_publish: ClassVar[bool] = True
-    broker_class: ClassVar[str] = "django_outbox.kafka.broker.KafkaBroker"
+    outbox_broker: ClassVar[str] = "django_outbox.kafka.broker.KafkaBroker"
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""

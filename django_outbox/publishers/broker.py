@@ -1,6 +1,6 @@
 """The contract of a broker with queues: what commands, checks and the admin ask of it beside publishing.
 
-A publisher names its implementation as ``broker_class``; registry.py finds those of the settings.
+A publisher names its implementation as ``outbox_broker``; registry.py finds those of the settings.
 """
 
 from __future__ import annotations

@@ -130,7 +130,7 @@ def broker_of(alias: str) -> Broker | None:
 
 def _broker_class(alias: str) -> str:
     config = outbox_settings().publishers.get(alias)
-    return getattr(publisher_class(config.backend), "broker_class", "") if config else ""
+    return getattr(publisher_class(config.backend), "outbox_broker", "") if config else ""
 
 
 def receiver_for(

@@ -202,7 +202,7 @@ if hasattr(os, "register_at_fork"):
 class RabbitMQPublisher(ConfirmingPublisher):
     """The publisher for RabbitMQ. Options: docs/howto/rabbitmq.md."""
 
-    broker_class: ClassVar[str] = "django_outbox.rabbitmq.broker.RabbitMQBroker"
+    outbox_broker: ClassVar[str] = "django_outbox.rabbitmq.broker.RabbitMQBroker"
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""

@@ -14,6 +14,7 @@ from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
 from django_outbox.operations.dead_letters import dead_letters
 from django_outbox.operations.replay_to_consumer import destination_of
+from django_outbox.publishers.console import ConsolePublisher
 from django_outbox.publishers.registry import receiver_for
 
 KAFKA = {
@@ -94,3 +95,15 @@ def test_dead_letters_of_both_brokers_are_found_by_their_queues(
         "search.dead",
         "celery.dead",
     )
+
+
+class ProjectPublisher(ConsolePublisher):
+    broker_class = object
+
+
+def test_a_projects_publisher_may_have_a_broker_class_of_its_own(
+    outbox_settings: Callable[..., None],
+) -> None:
+    own = {"BACKEND": f"{__name__}.ProjectPublisher"}
+    outbox_settings(PUBLISHERS={"default": KAFKA, "own": own})
+    assert dead_letters().queues() == ("ledger.dead",)
