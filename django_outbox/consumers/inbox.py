@@ -1,4 +1,8 @@
-"""The inbox: ``process_once`` notes a message in the transaction of its effect, so that the effect happens once."""
+"""The inbox: ``process_once`` notes a message in the transaction of its effect, so that the effect happens once.
+
+Every receiver calls it. The inbox row is inserted first, then the handler runs, then both are committed; the
+receiver acknowledges after that.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,143 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from django_outbox.observers import Consuming, consuming
+
+#: The sizes of the columns; a longer value could not be compared with what was stored.
+_BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
+
+
+def process_once(
+    consumer: Consumer | str, message: Message, handler: Handler | None = None
+) -> Processed:
+    """Handle the message for this consumer unless that has been done before.
+
+    In one ``atomic()`` on the consumer's database, a savepoint where the caller has a transaction
+    open. A concurrent duplicate waits for the first and is then a DUPLICATE; where the first rolled
+    back, it runs; where the first takes longer than a few seconds, ``MessageInProgress`` is raised: try
+    again later. What the handler raises is raised on, after the rollback; the caller's own
+    transaction stays usable. A transaction that the database itself took back, by a deadlock for
+    example, is run again a few times before that is raised; not inside one of the caller.
+
+    ``handler`` stands in for the declared one; with it, any string is a name of a consumer.
+    Raises ``UnknownConsumer`` for a name without a handler, ``MalformedMessage`` for a message that
+    has no usable identity.
+    """
+    declared = _resolve(consumer, handler)
+    message = message.identified()
+    work = Consuming(declared.name, (message,))
+    with consuming(work):
+        processed = process(declared, message)
+        work.processed = (processed,)
+    return processed
+
+
+def process(declared: Consumer, message: Message) -> Processed:
+    """``process_once`` for a message that is identified already, without calling observers."""
+    row = inbox_row(message)
+    if declared.mode is Mode.SEEN:
+        return _process_seen(declared, message, row)
+    database = database_for(inbox_alias(declared))
+    database.notice_lost_client()
+    if processed_unbound(database.alias, declared.name, [message]):
+        return Processed.DUPLICATE
+    return database.retrying(lambda: _process_in_transaction(declared, message, row, database))
+
+
+def _process_in_transaction(
+    declared: Consumer, message: Message, row: Mapping[str, object], database: Database
+) -> Processed:
+    has_returned = False
+    try:
+        with database.atomic():
+            if not database.insert_new(declared.name, (row,)):
+                return Processed.DUPLICATE
+            if declared.drop_stale:
+                with database.brief_waits():
+                    is_fresh = advance(database.alias, declared.name, message)
+                if not is_fresh:
+                    return Processed.STALE
+            effect = database.begin_effect()
+            handle(declared, message)
+            has_returned = True
+            database.refuse_undone(effect)
+    except Exception as error:
+        # Found out at the commit, or caught by the handler: ``call`` has not seen it.
+        if has_returned and lost_connection(error):
+            count_lost_connection(declared.name, [message], error)
+        raise
+    return Processed.HANDLED
+
+
+def handle(declared: Consumer, message: Message) -> None:
+    """Call the handler under the message's context, so that what it enqueues names its cause.
+
+    The payload is held against its event type and opened first; raises what ``read_message`` raises.
+    Each call has a payload of its own: what one handler does to it, no other sees.
+    """
+    message = read_message(message, open_sealed=declared.open).unread()
+    with handling(declared.name, message):
+        call(declared, [message] if declared.batch else message, [message])
+
+
+def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> None:
+    """Call the handler; refuse messages at which it loses the database's connection each time."""
+    try:
+        declared.call(argument)
+    except Exception as error:
+        refuse_lost_connections(declared.name, inbox_alias(declared), messages, error)
+        raise
+
+
+def handling(consumer: str, message: Message) -> AbstractContextManager[HandlingContext]:
+    """The context of this message: its correlation id goes on, its id is the cause.
+
+    A message that came without a correlation id begins a chain: its own id becomes the chain's.
+    """
+    event_id = message.canonical_event_id
+    return context(
+        correlation_id=message.correlation_id or event_id,
+        causation_id=event_id,
+        consumer=consumer,
+    )
+
+
+def inbox_alias(declared: Consumer) -> str:
+    """The alias that the consumer's inbox rows are written to."""
+    return declared.database or router.db_for_write(ProcessedMessage)
+
+
+def inbox_row(message: Message) -> Mapping[str, object]:
+    """The columns of the inbox row. Raises ``MalformedMessage`` where they would not fit."""
+    if message.id.int == 0:
+        raise MalformedMessage("message id", "is the nil UUID, which identifies nothing")
+    for name, bound in _BOUNDS.items():
+        if len(getattr(message, name)) > bound:
+            raise MalformedMessage(name, f"is longer than {bound} characters")
+    return {
+        "message_id": message.id,
+        "topic": message.topic,
+        "aggregate_type": message.aggregate_type,
+        "aggregate_id": message.aggregate_id,
+        "sequence": message.sequence,
+    }
+
+
+def _process_seen(declared: Consumer, message: Message, row: Mapping[str, object]) -> Processed:
+    seen = inbox_for(inbox_alias(declared), Mode.SEEN)
+    if seen.contains(declared.name, message):
+        return Processed.DUPLICATE
+    handle(declared, message)
+    seen.add(declared.name, row)
+    return Processed.HANDLED
+
+
+def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
+    if isinstance(consumer, str):
+        if handler is not None and not is_registered(consumer):
+            return Consumer(name=consumer, handler=handler)
+        consumer = consumer_named(consumer)
+    return consumer if handler is None else replace(consumer, handler=handler)
+
 
 # Stale messages: those that are older than what their aggregate has seen.
 #
@@ -311,146 +452,3 @@ def database_answers(alias: str) -> bool:
     except DatabaseError:
         return False
     return True
-
-
-# The inbox: process_once() is what every transport calls.
-#
-# At-least-once delivery plus this is an effect exactly once: the message id is recorded in the
-# transaction of the effect, before the handler runs. Insert first, handle, commit; the transport
-# acknowledges after that.
-
-#: The sizes of the columns; a longer value could not be compared with what was stored.
-_BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
-
-
-def process_once(
-    consumer: Consumer | str, message: Message, handler: Handler | None = None
-) -> Processed:
-    """Handle the message for this consumer unless that has been done before.
-
-    In one ``atomic()`` on the consumer's database, a savepoint where the caller has a transaction
-    open. A concurrent duplicate waits for the first and is then a DUPLICATE; where the first rolled
-    back, it runs; where the first takes longer than a few seconds, ``MessageInProgress`` is raised: try
-    again later. What the handler raises is raised on, after the rollback; the caller's own
-    transaction stays usable. A transaction that the database itself took back, by a deadlock for
-    example, is run again a few times before that is raised; not inside one of the caller.
-
-    ``handler`` stands in for the declared one; with it, any string is a name of a consumer.
-    Raises ``UnknownConsumer`` for a name without a handler, ``MalformedMessage`` for a message that
-    has no usable identity.
-    """
-    declared = _resolve(consumer, handler)
-    message = message.identified()
-    work = Consuming(declared.name, (message,))
-    with consuming(work):
-        processed = process(declared, message)
-        work.processed = (processed,)
-    return processed
-
-
-def process(declared: Consumer, message: Message) -> Processed:
-    """``process_once`` for a message that is identified already, without calling observers."""
-    row = inbox_row(message)
-    if declared.mode is Mode.SEEN:
-        return _process_seen(declared, message, row)
-    database = database_for(inbox_alias(declared))
-    database.notice_lost_client()
-    if processed_unbound(database.alias, declared.name, [message]):
-        return Processed.DUPLICATE
-    return database.retrying(lambda: _process_in_transaction(declared, message, row, database))
-
-
-def _process_in_transaction(
-    declared: Consumer, message: Message, row: Mapping[str, object], database: Database
-) -> Processed:
-    has_returned = False
-    try:
-        with database.atomic():
-            if not database.insert_new(declared.name, (row,)):
-                return Processed.DUPLICATE
-            if declared.drop_stale:
-                with database.brief_waits():
-                    is_fresh = advance(database.alias, declared.name, message)
-                if not is_fresh:
-                    return Processed.STALE
-            effect = database.begin_effect()
-            handle(declared, message)
-            has_returned = True
-            database.refuse_undone(effect)
-    except Exception as error:
-        # Found out at the commit, or caught by the handler: ``call`` has not seen it.
-        if has_returned and lost_connection(error):
-            count_lost_connection(declared.name, [message], error)
-        raise
-    return Processed.HANDLED
-
-
-def handle(declared: Consumer, message: Message) -> None:
-    """Call the handler under the message's context, so that what it enqueues names its cause.
-
-    The payload is held against its event type and opened first; raises what ``read_message`` raises.
-    Each call has a payload of its own: what one handler does to it, no other sees.
-    """
-    message = read_message(message, open_sealed=declared.open).unread()
-    with handling(declared.name, message):
-        call(declared, [message] if declared.batch else message, [message])
-
-
-def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> None:
-    """Call the handler; refuse messages at which it loses the database's connection each time."""
-    try:
-        declared.call(argument)
-    except Exception as error:
-        refuse_lost_connections(declared.name, inbox_alias(declared), messages, error)
-        raise
-
-
-def handling(consumer: str, message: Message) -> AbstractContextManager[HandlingContext]:
-    """The context of this message: its correlation id goes on, its id is the cause.
-
-    A message that came without a correlation id begins a chain: its own id becomes the chain's.
-    """
-    event_id = message.canonical_event_id
-    return context(
-        correlation_id=message.correlation_id or event_id,
-        causation_id=event_id,
-        consumer=consumer,
-    )
-
-
-def inbox_alias(declared: Consumer) -> str:
-    """The alias that the consumer's inbox rows are written to."""
-    return declared.database or router.db_for_write(ProcessedMessage)
-
-
-def inbox_row(message: Message) -> Mapping[str, object]:
-    """The columns of the inbox row. Raises ``MalformedMessage`` where they would not fit."""
-    if message.id.int == 0:
-        raise MalformedMessage("message id", "is the nil UUID, which identifies nothing")
-    for name, bound in _BOUNDS.items():
-        if len(getattr(message, name)) > bound:
-            raise MalformedMessage(name, f"is longer than {bound} characters")
-    return {
-        "message_id": message.id,
-        "topic": message.topic,
-        "aggregate_type": message.aggregate_type,
-        "aggregate_id": message.aggregate_id,
-        "sequence": message.sequence,
-    }
-
-
-def _process_seen(declared: Consumer, message: Message, row: Mapping[str, object]) -> Processed:
-    seen = inbox_for(inbox_alias(declared), Mode.SEEN)
-    if seen.contains(declared.name, message):
-        return Processed.DUPLICATE
-    handle(declared, message)
-    seen.add(declared.name, row)
-    return Processed.HANDLED
-
-
-def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
-    if isinstance(consumer, str):
-        if handler is not None and not is_registered(consumer):
-            return Consumer(name=consumer, handler=handler)
-        consumer = consumer_named(consumer)
-    return consumer if handler is None else replace(consumer, handler=handler)

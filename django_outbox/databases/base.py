@@ -312,7 +312,7 @@ class Database(ABC):
         """
         started = monotonic()
         lease = Lease.new(limits.lease, leased_by)
-        rows = self.retrying(lambda: self._take(limits, lease))
+        rows = self.retrying(lambda: self._claim_rows(limits, lease))
         if not rows:
             return None
         return Batch(lease.token, claimed_rows(rows), limits.lease, started)
@@ -332,7 +332,7 @@ class Database(ABC):
         )
 
     @abstractmethod
-    def _take(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
+    def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
         """Claim in a transaction of its own; returns rows of ``CLAIMED_COLUMNS``."""
 
     def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:

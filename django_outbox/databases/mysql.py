@@ -317,7 +317,7 @@ class MySQL(Database):
     def dialect(self) -> Dialect:
         return MARIADB if self.connection.mysql_is_mariadb else MYSQL
 
-    def _take(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
+    def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
         with self._one_relay_claims() as mine, self.transaction() as cursor:
             ids = self._lock(cursor, self._candidates(cursor, limits)) if mine else []
             if not ids:

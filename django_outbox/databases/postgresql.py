@@ -492,7 +492,7 @@ class PostgreSQL(Database):
     def dialect(self) -> Dialect:
         return DIALECT
 
-    def _take(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
+    def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
         since = (limits.due_since,) if limits.due_since else ()
         # The number of rows is not a parameter: a plan that is kept has to know how few they are.
         sql, params = self._claiming(
@@ -509,13 +509,13 @@ class PostgreSQL(Database):
                 self._prepared.mark_prepared(self.connection.connection)
         except DatabaseError as error:
             if is_void_plan(error) and self._disable_prepared():
-                return self._take(limits, lease)
+                return self._claim_rows(limits, lease)
             if not is_lock_timeout(error):
                 raise
             self.warn_of_stuck_claim()
             return []
         would_overtake = bool(rows) and rows[0][0] is None
-        return self._take(replace(limits, due_since=None), lease) if would_overtake else rows
+        return self._claim_rows(replace(limits, due_since=None), lease) if would_overtake else rows
 
     def _isolation(self) -> list[str]:
         """The claim has to see the leases of the claim that it waited for."""

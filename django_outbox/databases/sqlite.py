@@ -134,7 +134,7 @@ class SQLite(Database):
             "delay": _seconds(row.delay.total_seconds()),
         }
 
-    def _take(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
+    def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
         sql, params = self._claiming(
             _CLAIM,
             limits,

@@ -297,7 +297,7 @@ class MongoDB(Database):
 
     # Claims and settles.
 
-    def _take(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
+    def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
         messages = self._queryset
         if not messages.due().exists():
             return []
