@@ -37,7 +37,7 @@ SHORT_STRING_BYTES: Final = 255
 HEADERS_BYTES: Final = 64 * 1024
 PERSISTENT: Final = 2
 #: What the routing keys of Debezium's heartbeats begin with. They go to the exchange of the events.
-HEARTBEAT: Final = "__debezium-heartbeat."
+DEBEZIUM_HEARTBEAT_PREFIX: Final = "__debezium-heartbeat."
 
 _BROKER_NAMES: Final = frozenset(
     {"CC", "BCC"}

@@ -45,11 +45,11 @@ _ENDS: Final = {
 #: Their reason may change while the outage lasts, and its end has a line of its own.
 _OUTAGES: Final = {*_ENDS, *_ENDS.values()}
 
-Kind: TypeAlias = tuple[str, ...]
+SeriesKey: TypeAlias = tuple[str, ...]
 """Event, ``_FIELDS`` and reason."""
 
 
-def _kind_of(record: logging.LogRecord) -> Kind:
+def _kind_of(record: logging.LogRecord) -> SeriesKey:
     event = str(getattr(record, "event", ""))
     if event == "breaker_still_open":
         event = "breaker_opened"
@@ -135,7 +135,7 @@ class Repeats(logging.Filter):
         self._clock = clock
         self._process = os.getpid()
         self._lock = threading.Lock()
-        self._series: dict[Kind, _Series] = {}
+        self._series: dict[SeriesKey, _Series] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether the record is written: it is no fault, or the first of its kind."""
@@ -176,7 +176,7 @@ class Repeats(logging.Filter):
                     lines.append(series.count(now))
         return lines
 
-    def _bounded(self, kind: Kind) -> Kind:
+    def _bounded(self, kind: SeriesKey) -> SeriesKey:
         """The kind itself, or one that stands for several where there are too many."""
         if kind in self._series:
             return kind

@@ -19,7 +19,7 @@ JSON_CONTENT_TYPE = "application/json"
 
 #: Of the ids that are made from source and event id. Part of what is stored: never change it.
 _NAMESPACE: Final = UUID("5b0c1f5e-7f0a-4a53-9f0d-6f1c1f0e5d2b")
-#: Versions whose ids are made by chance (RFC 9562): nobody else has the same one.
+#: Versions whose ids are random (RFC 9562): nobody else has the same one.
 _RANDOM_VERSIONS: Final = frozenset({4, 7})
 _UUID: Final = re.compile(
     r"(?:urn:uuid:)?(\{)?([0-9a-f]{8}(-?)[0-9a-f]{4}(?:\3[0-9a-f]{4}){2}\3[0-9a-f]{12})(?(1)\})",
@@ -128,7 +128,7 @@ def json_fault(error: ValueError | RecursionError) -> str:
 def event_identity(source: str, event_id: str) -> UUID:
     """What identifies an event for consumers and in their tables.
 
-    CloudEvents: ``source`` and ``id`` together. An id made by chance, a UUID of version 4 or 7, is
+    CloudEvents: ``source`` and ``id`` together. A random id, a UUID of version 4 or 7, is
     enough by itself, so that a changed source or a replay by somebody else makes no new event of it.
     Of any other a UUID of version 5 is made, from the JSON text of ``[source, id]``. The nil UUID names
     nothing, and stays what it is.

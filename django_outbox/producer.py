@@ -162,7 +162,7 @@ def enqueue(
     """
     __traceback_hide__ = True
     _check_on_conflict(on_conflict)
-    database = open_transaction(topic)
+    database = require_transaction(topic)
     prepared = _prepared(
         database.alias,
         topic,
@@ -224,7 +224,7 @@ def enqueue_many(
     if first is None:
         return [] if keeps_rows else 0
     _check_on_conflict(on_conflict)
-    database = open_transaction(first.topic)
+    database = require_transaction(first.topic)
     batches = _batches(chain([first], events), database.alias)
     begun = list(islice(batches, 2))
     # One statement writes all of its rows or none. Where one of several is refused, or a message id that
@@ -250,7 +250,7 @@ def _check_on_conflict(on_conflict: OnConflict) -> None:
         raise ValueError(f"on_conflict must be 'raise' or 'ignore', not {on_conflict!r}.")
 
 
-def open_transaction(topic: str) -> Database:
+def require_transaction(topic: str) -> Database:
     """The database that outbox rows go to, which has a transaction open.
 
     Raises ``NotInTransaction`` where it has none, and Django's ``SynchronousOnlyOperation`` in a

@@ -37,7 +37,7 @@ from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_
 from django_outbox.exceptions import InvalidIdentifier, UnsendableMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.observers import carried_headers
-from django_outbox.producer import insert, open_transaction, uuid7
+from django_outbox.producer import insert, require_transaction, uuid7
 from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic, matches
 from django_outbox.validation import byte_length, headers_of, identifier_of, json_text
 
@@ -76,7 +76,7 @@ def becomes_row(app: Any, task: str) -> bool:
     if settings.outside_transaction == "error" and not (
         in_worker or _is_called_by("celery.beat") or _is_called_by("celery.worker")
     ):
-        open_transaction(topic_of_task(task))
+        require_transaction(topic_of_task(task))
     return False
 
 

@@ -449,8 +449,8 @@ class ConsumerMixin:
             return
         timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
         prefetch = _prefetch(fetched, timeout)
-        prefetch.measured(seconds, 1)
-        if prefetch.is_wrong(fetched) and is_on_rabbitmq(self.app):
+        prefetch.record_duration(seconds, 1)
+        if prefetch.needs_resize(fetched) and is_on_rabbitmq(self.app):
             logger.warning(
                 "%s: a message takes %.1f s in this process, for which the worker fetches %d in advance."
                 " RabbitMQ waits %g s for an ack (consumer_timeout), then takes them all back, until they"

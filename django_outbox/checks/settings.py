@@ -435,7 +435,7 @@ def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
     name = backend.rsplit(".", 1)[1]
     return checks.Warning(
         f"OUTBOX['PUBLISHERS'][{alias!r}] is a {name}: messages are confirmed and reach nobody.",
-        hint="It is for development and tests. Use the RabbitMQ, Celery or local publisher.",
+        hint="It is for development and tests. Use the RabbitMQ, Kafka, Celery or local publisher.",
         id="django_outbox.W003",
     )
 

@@ -338,10 +338,10 @@ def process_batch(
     With ``in_order`` nothing behind the first message that comes again is processed, or has a result.
     """
     batch = _Batch(declared, on_failure, in_order=in_order)
-    readable: list[_Received] = []
+    readable: list[_BatchItem] = []
     for position, message in enumerate(messages):
         try:
-            readable.append(_Received(position, message, declared))
+            readable.append(_BatchItem(position, message, declared))
         except Exception as error:
             if in_order:
                 batch.process_all(readable)
@@ -353,7 +353,7 @@ def process_batch(
     return [batch.results[position] for position in sorted(batch.results)]
 
 
-class _Received:
+class _BatchItem:
     """One message with its position among those received, and its inbox row."""
 
     __slots__ = ("message", "position", "row")
@@ -387,13 +387,13 @@ class _Batch:
             disposition = disposition_of(failed, message.attempt, retry_policy(self.declared))
             self.is_over = not isinstance(disposition, GiveUp)
 
-    def process_all(self, received: Sequence[_Received]) -> None:
+    def process_all(self, received: Sequence[_BatchItem]) -> None:
         """Process them, no more at a time than the consumer takes."""
         size = self.declared.batch or 1
         for start in range(0, len(received), size):
             self.process(received[start : start + size])
 
-    def process(self, received: Sequence[_Received]) -> None:
+    def process(self, received: Sequence[_BatchItem]) -> None:
         """Process them in one transaction; where that fails, each half in one of its own."""
         if self.is_over:
             return
@@ -421,7 +421,7 @@ class _Batch:
                 self.process(received[:middle])
                 self.process(received[middle:])
 
-    def _in_one_transaction(self, received: Sequence[_Received]) -> dict[int, Processed]:
+    def _in_one_transaction(self, received: Sequence[_BatchItem]) -> dict[int, Processed]:
         handled: list[Message] = []
         try:
             with self.database.atomic():
@@ -443,7 +443,7 @@ class _Batch:
             **{each.position: Processed.HANDLED for each in fresh},
         }
 
-    def _insert(self, received: Sequence[_Received]) -> list[_Received]:
+    def _insert(self, received: Sequence[_BatchItem]) -> list[_BatchItem]:
         """Insert the inbox rows; returns those that were new."""
         # By the ids as numbers, which are hashed and compared without a call of Python.
         first = {each.message.id.int: each for each in reversed(received)}
@@ -455,12 +455,12 @@ class _Batch:
         inserted = self.database.insert_new(self.declared.name, rows, self._lock_timeout)
         return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
-    def _advance(self, new: list[_Received]) -> list[_Received]:
+    def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
         """Move the cursors of ``drop_stale``; returns what is not stale."""
         if not self.declared.drop_stale or not new:
             return new
         messages = [each.message for each in new]
-        with self.database.brief_waits(self._lock_timeout):
+        with self.database.lock_timeout(self._lock_timeout):
             passed = advance_all(self.alias, self.declared.name, messages)
         return [each for each, is_fresh in zip(new, passed, strict=True) if is_fresh]
 

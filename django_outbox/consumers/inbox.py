@@ -90,7 +90,7 @@ def _process_in_transaction(
             if not database.insert_new(declared.name, (row,)):
                 return Processed.DUPLICATE
             if declared.drop_stale:
-                with database.brief_waits():
+                with database.lock_timeout():
                     is_fresh = advance(database.alias, declared.name, message)
                 if not is_fresh:
                     return Processed.STALE
@@ -186,7 +186,7 @@ def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
 #: Characters of a cursor's aggregate type.
 _TYPE_LENGTH = 100
 #: Below every sequence: where the cursor of an aggregate begins that was never seen.
-_BEGINNING = -(2**63)
+_BEFORE_FIRST = -(2**63)
 
 
 def advance(alias: str, consumer: str, message: Message) -> bool:
@@ -194,14 +194,14 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
 
     In the caller's transaction. A message without a sequence or without an aggregate always passes.
     """
-    if not _is_counted(message):
+    if not _has_sequence(message):
         return True
     # One statement for an aggregate that is known. For a new one its row is made first, because
     # an INSERT waits for a concurrent one of the same aggregate on every database.
-    if _move(alias, consumer, message):
+    if _move_cursor(alias, consumer, message):
         return True
-    _make(alias, consumer, [message])
-    return _move(alias, consumer, message)
+    _create_cursors(alias, consumer, [message])
+    return _move_cursor(alias, consumer, message)
 
 
 def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[bool]:
@@ -210,10 +210,10 @@ def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[
     Rows are made and locked in one order whatever the order of the messages, so that two batches
     that share aggregates wait for each other instead of deadlocking.
     """
-    counted = {_aggregate(message): message for message in messages if _is_counted(message)}
+    counted = {_aggregate(message): message for message in messages if _has_sequence(message)}
     if not counted:
         return [True] * len(messages)
-    _make(alias, consumer, [counted[key] for key in sorted(counted)])
+    _create_cursors(alias, consumer, [counted[key] for key in sorted(counted)])
     locked = (
         _cursors(alias, consumer)
         .filter(_any_of(counted))
@@ -236,7 +236,7 @@ def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[
     return passed
 
 
-def _is_counted(message: Message) -> bool:
+def _has_sequence(message: Message) -> bool:
     return message.sequence is not None and message.is_ordered
 
 
@@ -249,7 +249,7 @@ def _cursors(alias: str, consumer: str) -> QuerySet[AggregateCursor]:
     return AggregateCursor.objects.using(alias).filter(consumer=consumer)
 
 
-def _move(alias: str, consumer: str, message: Message) -> bool:
+def _move_cursor(alias: str, consumer: str, message: Message) -> bool:
     kind, identifier = _aggregate(message)
     behind = _cursors(alias, consumer).filter(
         aggregate_type=kind, aggregate_id=identifier, sequence__lt=message.sequence
@@ -257,7 +257,7 @@ def _move(alias: str, consumer: str, message: Message) -> bool:
     return behind.update(sequence=message.sequence) == 1
 
 
-def _make(alias: str, consumer: str, messages: Sequence[Message]) -> None:
+def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> None:
     """A cursor for each aggregate that has none.
 
     It begins below every sequence; or where one stands that was written before sources were told apart.
@@ -269,7 +269,7 @@ def _make(alias: str, consumer: str, messages: Sequence[Message]) -> None:
             consumer=consumer,
             aggregate_type=kind,
             aggregate_id=identifier,
-            sequence=_BEGINNING if each.aggregate_type else noted.get(identifier, _BEGINNING),
+            sequence=_BEFORE_FIRST if each.aggregate_type else noted.get(identifier, _BEFORE_FIRST),
         )
         for each in messages
         for kind, identifier in (_aggregate(each),)
@@ -351,7 +351,7 @@ def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) ->
     """The ids of those messages that have a row under ``unbound_id``, whatever their source.
 
     Such rows were written before the source was part of an id. They count for their topic until they are
-    pruned. Costs nothing where ids are made by chance.
+    pruned. Costs nothing where ids are random.
     """
     unbound = {each.id: (each.unbound_id, each.topic) for each in messages if each.unbound_id}
     if not unbound:

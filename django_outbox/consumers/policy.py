@@ -185,14 +185,14 @@ class Prefetch:
         fits = int(_TARGET_SHARE * self._timeout / self.seconds / self._queues)
         return max(1, min(self._wanted, fits))
 
-    def measured(self, seconds: float, messages: int) -> None:
+    def record_duration(self, seconds: float, messages: int) -> None:
         """Take note of how long it took to handle so many messages."""
         for _ in range(messages):
             self._measured = min(self._measured + 1, _WINDOW)
             self.seconds += (seconds / messages - self.seconds) / self._measured
 
-    def is_wrong(self, in_hand: int) -> bool:
+    def needs_resize(self, unacked: int) -> bool:
         """Whether to subscribe anew: what is in hand takes too long, or far more would fit."""
-        if in_hand * self.seconds > _MAX_SHARE * self._timeout:
+        if unacked * self.seconds > _MAX_SHARE * self._timeout:
             return self.fitting < self.size
         return self.size < self._wanted and self.fitting >= _MIN_GROWTH * self.size

@@ -86,7 +86,7 @@ class Received(Generic[D]):
     consumers: tuple[Consumer, ...]
     may_be_poison: bool = False
     """Whether attempts on this delivery are to be recorded: see ``AttemptRecord``."""
-    too_early: timedelta = timedelta(0)
+    remaining_delay: timedelta = timedelta(0)
     """What is left of the delay that an earlier attempt asked for."""
 
     @property
@@ -99,7 +99,7 @@ class Received(Generic[D]):
         """Whether it may be handled together with others."""
         if self.queue.is_ordered and len(self.consumers) > 1:
             return False  # all of them are done with it before one gets the next
-        is_plain = not (self.may_be_poison or self.too_early)
+        is_plain = not (self.may_be_poison or self.remaining_delay)
         return is_plain and _takes_lists(self.consumers)
 
     @property
@@ -183,12 +183,12 @@ class Receiver(ABC, Generic[D]):
     def defer(self, received: Received[D]) -> None:
         """Have a delivery wait for the rest of its retry delay."""
         delivery = received.delivery
-        self.wait(delivery, received.too_early, partial(self.handle, [delivery]))
+        self.wait(delivery, received.remaining_delay, partial(self.handle, [delivery]))
 
     def resume(self, delivery: D) -> None:
         """Resume the delivery's lane, which waits no longer."""
 
-    def goes_on(self) -> bool:
+    def should_continue(self) -> bool:
         """Whether to begin with another delivery. Those that are not settled come again, here or elsewhere."""
         return not self.stop.is_set
 
@@ -196,7 +196,7 @@ class Receiver(ABC, Generic[D]):
         """Wait while nothing can be handled. True: stop."""
         return self.stop.wait(seconds)
 
-    def measured(self, seconds: float, messages: int) -> None:
+    def record_duration(self, seconds: float, messages: int) -> None:
         """Take note of how long it took to handle so many messages."""
 
     def notice_lost_databases(self) -> None:
@@ -204,7 +204,7 @@ class Receiver(ABC, Generic[D]):
         for consumer in self.consumers:
             database_for(inbox_alias(consumer)).notice_lost_server()
 
-    # What the subclasses call: a turn is ``go_on_waiting``, then ``handle`` with what was delivered.
+    # What the subclasses call: a turn is ``resume_due_lanes``, then ``handle`` with what was delivered.
 
     def handle(self, deliveries: Sequence[D]) -> None:
         """Have each of them handled and settled, or line up behind the one that its lane waits for."""
@@ -213,14 +213,14 @@ class Receiver(ABC, Generic[D]):
         taken_by: dict[Hashable, tuple[Consumer, ...]] = {}  # of what is in ``together``, by lane
         while left or together:
             self.on_turn()
-            if not self.goes_on():
+            if not self.should_continue():
                 return
             if not left:
                 left.extend(self._handle_batch(together))
                 together, taken_by = [], {}
                 continue
             delivery = left.popleft()
-            if delivery.is_lost or self._lines_up(delivery):
+            if delivery.is_lost or self._queue_if_lane_waits(delivery):
                 continue
             received, fault = self._read(delivery)
             lane = self.lane_of(delivery)
@@ -237,7 +237,7 @@ class Receiver(ABC, Generic[D]):
             elif batch:
                 together.append(received)
                 taken_by[lane] = batch
-            elif received.too_early:
+            elif received.remaining_delay:
                 self.defer(received)
             elif received.consumers:
                 self._handle_alone(received)
@@ -250,11 +250,11 @@ class Receiver(ABC, Generic[D]):
         due = min((each.until for each in self.waiting.values()), default=inf)
         return min(max(due - monotonic(), 0.0), _TURN)
 
-    def go_on_waiting(self) -> None:
+    def resume_due_lanes(self) -> None:
         """Go on with each lane whose time has come."""
         now = monotonic()
         for lane in [each for each, waiting in self.waiting.items() if waiting.until <= now]:
-            if not self.goes_on():
+            if not self.should_continue():
                 return
             waiting = self.waiting.pop(lane, None)
             if waiting is not None and not waiting.first.is_lost:
@@ -268,7 +268,7 @@ class Receiver(ABC, Generic[D]):
         until = monotonic() + delay.total_seconds()
         self.waiting[self.lane_of(delivery)] = WaitingLane(delivery, until, go_on)
 
-    def _lines_up(self, delivery: D) -> bool:
+    def _queue_if_lane_waits(self, delivery: D) -> bool:
         """Whether its lane waits: then it does too, behind the others."""
         waiting = self.waiting.get(self.lane_of(delivery)) if self.waiting else None
         if waiting is not None:
@@ -295,15 +295,15 @@ class Receiver(ABC, Generic[D]):
         if record:
             self.flush()
         with record.recorded(received.message.attempt) if record else nullcontext():
-            dispositions = self._judge([received])
+            dispositions = self._run_consumers([received])
         for disposition in dispositions:
             self._carry_out(received, disposition)
 
     def _handle_batch(self, received: Sequence[Received[D]]) -> list[D]:
         """Handle them in one go. Returns those that are still to be handled, behind one that failed."""
-        dispositions = self._judge(received)
+        dispositions = self._run_consumers(received)
         for each, disposition in zip(received, dispositions, strict=False):
-            if not self._lines_up(each.delivery):
+            if not self._queue_if_lane_waits(each.delivery):
                 self._carry_out(each, disposition)
         return [each.delivery for each in received[len(dispositions) :]]
 
@@ -321,7 +321,7 @@ class Receiver(ABC, Generic[D]):
                     consumer.on_dead_letter(received.message.identified(), disposition.reason)
         self.settle(delivery, disposition, attempt, may_be_poison=received.may_be_poison)
 
-    def _judge(self, received: Sequence[Received[D]]) -> list[Disposition]:
+    def _run_consumers(self, received: Sequence[Received[D]]) -> list[Disposition]:
         """The dispositions of these messages, in their order.
 
         Where order is kept, those behind the first that fails have none yet. Nor has any where deliveries
@@ -342,7 +342,7 @@ class Receiver(ABC, Generic[D]):
                     dispositions[n].append(disposition)
                 judged = min([judged, *taken[len(reached) :]])
                 away = away or _database_away(consumer, reached)
-            self.measured(monotonic() - began, len(received))
+            self.record_duration(monotonic() - began, len(received))
             if not away:
                 return [combined(each) for each in dispositions[:judged]]
             # Nothing is acknowledged, and nothing else would succeed now.

@@ -358,7 +358,9 @@ class Database(ABC):
         """A settle statement in this database's SQL dialect."""
         words = self.dialect
         changes = changes.format(now=words.now, due=words.due)
-        return sql.format(table=self.table, changes=changes, among=words.among, failed=words.failed)
+        return sql.format(
+            table=self.table, changes=changes, id_in_list=words.id_in_list, failed=words.failed
+        )
 
     def _transaction_for(self, statements: int) -> AbstractContextManager[CursorWrapper]:
         """A transaction for several statements; a single one autocommits, which saves two round trips."""
@@ -369,7 +371,7 @@ class Database(ABC):
         self,
         consumer: str,
         rows: Sequence[Mapping[str, object]],
-        patience: float = INBOX_LOCK_TIMEOUT,
+        max_wait: float = INBOX_LOCK_TIMEOUT,
     ) -> set[UUID]:
         """Insert ProcessedMessage rows in the caller's transaction; returns the ids that were new.
 
@@ -379,15 +381,15 @@ class Database(ABC):
         first rolls back while several wait for it, InnoDB calls it a deadlock of those who waited;
         one goes on, the others' transactions are rolled back with an error that ``is_retryable``.
 
-        ``patience``: seconds to wait at most; then ``MessageInProgress`` is raised. What follows in the
+        ``max_wait``: seconds to wait at most; then ``MessageInProgress`` is raised. What follows in the
         transaction waits as it would have before. On MySQL the server's own time-out counts.
         """
         ids = {(consumer, row["message_id"]) for row in rows}
         was_held = not self._held_elsewhere.isdisjoint(ids)
         if was_held:
-            patience = min(patience, _NEXT_LOCK_TIMEOUT)
+            max_wait = min(max_wait, _NEXT_LOCK_TIMEOUT)
         try:
-            new = self._insert_new(consumer, rows, patience)
+            new = self._insert_new(consumer, rows, max_wait)
         except DatabaseError as error:
             if not is_lock_timeout(error):
                 raise
@@ -404,12 +406,12 @@ class Database(ABC):
 
     @abstractmethod
     def _insert_new(
-        self, consumer: str, rows: Sequence[Mapping[str, object]], patience: float
+        self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
         """``insert_new``, but a lock timeout raises the database's own error."""
 
     @contextmanager
-    def brief_waits(self, patience: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
+    def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
         """In the open transaction, wait for the locks of others no longer than ``insert_new`` does."""
         try:
             yield

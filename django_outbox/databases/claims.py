@@ -58,13 +58,13 @@ class Dialect:
     """The seconds until ``available_at``."""
     due: str
     """The time that lies ``delay`` seconds ahead."""
-    once: str = "AS MATERIALIZED"
+    materialized: str = "AS MATERIALIZED"
     """Makes the database compute a common table expression once."""
     hint: str = ""
     """Makes it look values up in a subquery's result instead of running the subquery for each row."""
     force_index: str = ""
     """Makes it read through the index ``{}``, whatever its statistics say."""
-    among: str = ""
+    id_in_list: str = ""
     """Whether the id is in a JSON list, the only parameter."""
     failed: str = ""
     """A SELECT of the fields of ``FailedRow`` and ``token``. Parameters: the lease token, a JSON list of rows."""
@@ -82,14 +82,14 @@ class ClaimRule:
 # claim and looked up by hash, the rule costs the same whatever waits. As a join or as NOT EXISTS the
 # planner may try each waiting row against each busy one: minutes instead of milliseconds.
 _BUSY = """
-WITH busy {once} (
+WITH busy {materialized} (
     SELECT aggregate_type, aggregate_id, min(id) AS head
     FROM ({held}) AS held
     GROUP BY aggregate_type, aggregate_id
 )
 """
 _UNROUTABLE = """
-, unroutable {once} (
+, unroutable {materialized} (
     SELECT aggregate_type, aggregate_id, topic, min(id) AS head
     FROM ({held}) AS held
     GROUP BY aggregate_type, aggregate_id, topic
@@ -166,10 +166,10 @@ def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
         and_topic_is_free=_AND_TOPIC_IS_FREE.format(hint=dialect.hint) if apart else "",
     )
     held, held_params = holding(is_unroutable=False if apart else None)
-    busy = _BUSY.format(once=dialect.once, held=held)
+    busy = _BUSY.format(materialized=dialect.materialized, held=held)
     if apart:
         unroutable, unroutable_params = holding(is_unroutable=True)
-        busy += _UNROUTABLE.format(once=dialect.once, held=unroutable)
+        busy += _UNROUTABLE.format(materialized=dialect.materialized, held=unroutable)
         held_params += unroutable_params
     return ClaimRule((busy, held_params), (condition, params + loose_params))
 
@@ -366,10 +366,10 @@ attempts = CASE WHEN is_charged = 0 AND attempts > 1 THEN attempts - 1 ELSE atte
 
 SETTLE = """
 UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
-WHERE {among} AND lease_token = %s
+WHERE {id_in_list} AND lease_token = %s
 RETURNING id
 """
-SETTLE_BY_DELETE = "DELETE FROM {table} WHERE {among} AND lease_token = %s RETURNING id"
+SETTLE_BY_DELETE = "DELETE FROM {table} WHERE {id_in_list} AND lease_token = %s RETURNING id"
 # The token is a column as well: compared with a constant, PostgreSQL expects one row to have it, and would
 # look through all that failed for each that has.
 SETTLE_FAILED = """

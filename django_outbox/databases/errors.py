@@ -92,7 +92,7 @@ def is_locked_file(error: BaseException) -> bool:
     return isinstance(error, DatabaseError) and "database is locked" in _identity(error)[2]
 
 
-def may_pass(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Whether the same work may succeed later: the database is away, too busy, or others hold a lock."""
     return is_disconnect(error) or is_retryable(error) or _is_overload(error)
 

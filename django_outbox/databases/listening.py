@@ -26,7 +26,7 @@ from django_outbox.databases.connecting import (
     notice_lost_server,
     own_connection,
 )
-from django_outbox.databases.errors import may_pass
+from django_outbox.databases.errors import is_transient
 from django_outbox.databases.round_trip import run_together
 
 logger = logging.getLogger("django_outbox.databases.listening")
@@ -205,14 +205,14 @@ class PostgreSQLListener(WorkListener):
 
     def _lose(self, error: Exception) -> None:
         reason = type(error.__cause__ or error).__name__
-        if self._connection is not None and may_pass(error):
+        if self._connection is not None and is_transient(error):
             logger.warning(
                 "Lost the connection that listens for new messages (%s); polling meanwhile.",
                 reason,
                 extra={"event": "listening_lost", "database": self._alias},
             )
         else:
-            self._next_attempt = time.monotonic() + REFUSED_INTERVAL if may_pass(error) else inf
+            self._next_attempt = time.monotonic() + REFUSED_INTERVAL if is_transient(error) else inf
             if not self._is_refused:
                 logger.warning(
                     "The database %r does not let the relay listen for new messages (%s): polling. It"

@@ -103,7 +103,7 @@ MARIADB = Dialect(
     matches="topic REGEXP BINARY %s",
     seconds_until_due=f"GREATEST(0, TIMESTAMPDIFF(MICROSECOND, {NOW}, available_at) / 1000000)",
     due=f"{NOW} + INTERVAL ROUND(delay * 1000000) MICROSECOND",
-    once="AS",
+    materialized="AS",
     force_index="FORCE INDEX ({})",
 )
 MYSQL = replace(
@@ -272,11 +272,11 @@ class MySQL(Database):
             raise EffectUndone(self.alias) from None
 
     def _insert_new(
-        self, consumer: str, rows: Sequence[Mapping[str, object]], patience: float
+        self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
         new: set[UUID] = set()
         # MySQL sets this time-out for a whole session only, which would be the handler's as well.
-        waiting = _WAITING.format(ceil(patience)) if self.connection.mysql_is_mariadb else ""
+        waiting = _WAITING.format(ceil(max_wait)) if self.connection.mysql_is_mariadb else ""
         with self.connection.cursor() as cursor:
             for chunk in chunks(rows):
                 new |= self._insert_chunk(cursor, waiting, consumer, chunk)

@@ -145,19 +145,21 @@ VALUES (%s, %s, CASE WHEN {wait_briefly} <> '' THEN %s END, %s, %s, %s)
 ON CONFLICT (consumer, message_id) DO NOTHING
 RETURNING {wait_as_before}
 """
-_WAIT_BRIEFLY = (
+_SET_LOCK_TIMEOUT = (
     "set_config('django_outbox.lock_timeout', current_setting('lock_timeout'), TRUE)"
-    " || set_config('lock_timeout', '{patience}ms', TRUE)"
+    " || set_config('lock_timeout', '{max_wait}ms', TRUE)"
 )
-_WAIT_AS_BEFORE = "set_config('lock_timeout', current_setting('django_outbox.lock_timeout'), TRUE)"
+_RESET_LOCK_TIMEOUT = (
+    "set_config('lock_timeout', current_setting('django_outbox.lock_timeout'), TRUE)"
+)
 
 
 @lru_cache(maxsize=16)
-def _insert_one_processed_sql(table: str, patience: float) -> str:
+def _insert_one_processed_sql(table: str, max_wait: float) -> str:
     return _INSERT_ONE_PROCESSED.format(
         table=table,
-        wait_briefly=_WAIT_BRIEFLY.format(patience=round(patience * 1000)),
-        wait_as_before=_WAIT_AS_BEFORE,
+        wait_briefly=_SET_LOCK_TIMEOUT.format(max_wait=round(max_wait * 1000)),
+        wait_as_before=_RESET_LOCK_TIMEOUT,
     )
 
 
@@ -178,7 +180,7 @@ DIALECT = Dialect(
     matches="topic ~ %s",
     seconds_until_due=f"greatest(0, date_part('epoch', available_at - {_CLAIM_NOW}))",
     due=f"{_CLAIM_NOW} + delay * INTERVAL '1 second'",
-    among="id = ANY(translate(%s, '[]', '{}')::bigint[])",
+    id_in_list="id = ANY(translate(%s, '[]', '{}')::bigint[])",
     failed="""
         SELECT (value->>0)::bigint AS row_id, (value->>1)::float8 AS delay, value->>2 AS reason,
             (value->>3)::integer AS is_charged, %s::uuid AS token
@@ -256,8 +258,8 @@ _RETURNING = ", ".join(_AS.get(column, f"message.{column}") for column in CLAIME
 # aggregates in those sets; no compiling of a statement that runs for milliseconds. No wait for the disk: a
 # lease that a crash of the server takes along means that its messages are sent once more, which a lease
 # that ends in the crash means as well.
-_SETTINGS_OF_THE_CLAIM = """
-set_config('lock_timeout', '{patience}s', TRUE), set_config('tcp_user_timeout', '{patience}s', TRUE),
+_CLAIM_SETTINGS = """
+set_config('lock_timeout', '{max_wait}s', TRUE), set_config('tcp_user_timeout', '{max_wait}s', TRUE),
 set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
 set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
 set_config('synchronous_commit', 'off', TRUE),
@@ -310,7 +312,7 @@ class PostgreSQL(Database):
         return cast("DatabaseWrapper", connections[self.alias])
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
-        if all(row.is_fresh for row in rows) or not self._sees_one_moment:
+        if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:
             return self._insert(rows)
         written: dict[UUID, Inserted] = {}
         for part in self._unseen(self._insert, rows):
@@ -399,49 +401,49 @@ class PostgreSQL(Database):
         )
 
     def _insert_new(
-        self, consumer: str, rows: Sequence[Mapping[str, object]], patience: float
+        self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
-        unseen = self._sees_one_moment
+        unseen = self._has_snapshot_isolation
         if len(rows) == 1 and not unseen:
-            return self._insert_one_processed(consumer, patience, processed_row(rows[0]))
-        insert = partial(self._insert_processed, consumer, patience)
+            return self._insert_one_processed(consumer, max_wait, processed_row(rows[0]))
+        insert = partial(self._insert_processed, consumer, max_wait)
         parts: list[set[UUID]] = []
         for chunk in chunks(rows):
             parts += self._unseen(insert, chunk) if unseen else [insert(chunk)]
         return set().union(*parts)
 
     def _insert_processed(
-        self, consumer: str, patience: float, rows: Sequence[Mapping[str, object]]
+        self, consumer: str, max_wait: float, rows: Sequence[Mapping[str, object]]
     ) -> set[UUID]:
         values = [processed_row(row) for row in rows]
         if len(values) == 1:
-            return self._insert_one_processed(consumer, patience, values[0])
+            return self._insert_one_processed(consumer, max_wait, values[0])
         sql = _INSERT_PROCESSED.format(table=self.inbox_table)
         ids, *texts, sequences = zip(*values, strict=True)
         arrays = (plain_array(ids), *map(text_array, texts), plain_array(sequences))
-        with self.brief_waits(patience), self.connection.cursor() as cursor:
+        with self.lock_timeout(max_wait), self.connection.cursor() as cursor:
             cursor.execute(sql, (consumer, *arrays))
             return {message_id for (message_id,) in cursor.fetchall()}
 
     def _insert_one_processed(
-        self, consumer: str, patience: float, values: tuple[UUID, str, str, str, int | None]
+        self, consumer: str, max_wait: float, values: tuple[UUID, str, str, str, int | None]
     ) -> set[UUID]:
-        sql = _insert_one_processed_sql(self.inbox_table, patience)
+        sql = _insert_one_processed_sql(self.inbox_table, max_wait)
         with self.connection.cursor() as cursor:
             cursor.execute(sql, (consumer, str(values[0]), *values[1:]))
             if cursor.rowcount == 1:
                 return {values[0]}
             if self.connection.savepoint_ids:  # the transaction goes on, and is the caller's
-                cursor.execute(f"SELECT {_WAIT_AS_BEFORE}")
+                cursor.execute(f"SELECT {_RESET_LOCK_TIMEOUT}")
             return set()
 
     @contextmanager
-    def brief_waits(self, patience: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
+    def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
         set_timeout = "set_config('lock_timeout', %s, TRUE)"
-        with super().brief_waits(), self.connection.cursor() as cursor:
+        with super().lock_timeout(), self.connection.cursor() as cursor:
             cursor.execute(
                 f"SELECT current_setting('lock_timeout'), {set_timeout}",
-                [f"{round(patience * 1000)}ms"],
+                [f"{round(max_wait * 1000)}ms"],
             )
             (before, _) = cursor.fetchone()
             yield
@@ -463,7 +465,7 @@ class PostgreSQL(Database):
         )
 
     @property
-    def _sees_one_moment(self) -> bool:
+    def _has_snapshot_isolation(self) -> bool:
         """Whether the transaction sees the database as it was at its beginning."""
         connection: Any = self.connection  # the stubs do not know its isolation_level
         if connection.connection is None:
@@ -530,7 +532,7 @@ class PostgreSQL(Database):
         """
         calls = []
         if not self.connection.in_atomic_block:
-            calls.append(_SETTINGS_OF_THE_CLAIM.format(patience=CLAIM_LOCK_TIMEOUT))
+            calls.append(_CLAIM_SETTINGS.format(max_wait=CLAIM_LOCK_TIMEOUT))
         if not limits.unordered.is_everything:
             calls.append(self._claim_lock)
         return [f"SELECT {', '.join(calls)}"] if calls else []
@@ -548,8 +550,8 @@ class PostgreSQL(Database):
                 # As a claim: what the claims before it have committed has to be seen.
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
                 # Who holds one of the rows for long must not hold up the relays with it.
-                patience = f"set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT // 2}s', TRUE)"
-                cursor.execute(f"SELECT {patience}, {self._claim_lock}")
+                max_wait = f"set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT // 2}s', TRUE)"
+                cursor.execute(f"SELECT {max_wait}, {self._claim_lock}")
             yield cursor
 
     def _as_prepared(self, statements: Sequence[str]) -> Sequence[str]:

@@ -41,7 +41,7 @@ DIALECT = Dialect(
     ),
     # SQLite's date functions know no exponents.
     due=NOW_PLUS.format(seconds="printf('%%+.3f seconds', delay)"),
-    among="id IN (SELECT value FROM json_each(%s))",
+    id_in_list="id IN (SELECT value FROM json_each(%s))",
     failed="""
         SELECT json_extract(value, '$[0]') AS row_id, json_extract(value, '$[1]') AS delay,
             json_extract(value, '$[2]') AS reason, json_extract(value, '$[3]') AS is_charged, %s AS token
@@ -148,7 +148,7 @@ class SQLite(Database):
         return rows
 
     def _insert_new(
-        self, consumer: str, rows: Sequence[Mapping[str, object]], patience: float
+        self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
         sql = _INSERT_PROCESSED.format(table=self.inbox_table)
         new: set[UUID] = set()

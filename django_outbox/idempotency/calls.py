@@ -72,7 +72,7 @@ def own_transaction(alias: str, remedy: str) -> Iterator[None]:
             stack.enter_context(database.durable())
         except RuntimeError:
             raise InTransaction(alias, remedy) from None
-        stack.enter_context(database.brief_waits())
+        stack.enter_context(database.lock_timeout())
         yield
 
 

@@ -221,9 +221,9 @@ class GroupReceiver(Receiver[Delivery]):
             on_revoke=self._on_revoke,
             on_lost=self._on_revoke,
         )
-        while self.goes_on():
+        while self.should_continue():
             self.on_turn()
-            self.go_on_waiting()
+            self.resume_due_lanes()
             deliveries = self._take(self.batch, self.longest_idle)
             if deliveries:
                 self._has_received = True
@@ -292,7 +292,7 @@ class GroupReceiver(Receiver[Delivery]):
             readable(message),
             takers(queue.readers(self.consumers), message.topic),
             may_be_poison=not delivery.partition.proven or has_poison_mark(headers),
-            too_early=self._too_early(delivery, still_to_wait(headers)),
+            remaining_delay=self._too_early(delivery, still_to_wait(headers)),
         )
 
     def _is_bound_to(self, topic: str) -> bool:
@@ -316,13 +316,15 @@ class GroupReceiver(Receiver[Delivery]):
         """Wait in this topic as long as others do, and for the rest of the delay behind them."""
         delivery = received.delivery
         delay = still_to_wait(properties_of(delivery.record, None).headers)
-        here = min(delay, self._longest[delivery.partition.topic]) - (delay - received.too_early)
+        here = min(delay, self._longest[delivery.partition.topic]) - (
+            delay - received.remaining_delay
+        )
         if here > timedelta(0):
             self.wait(delivery, here, partial(self.handle, [delivery]))
         else:
             self.settle(
                 delivery,
-                Postpone(received.too_early, ""),
+                Postpone(received.remaining_delay, ""),
                 received.message.attempt,
                 may_be_poison=received.may_be_poison,
             )

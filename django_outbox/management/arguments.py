@@ -18,7 +18,7 @@ from django.db import InterfaceError, OperationalError
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
-from django_outbox.databases.errors import is_denied, is_unmigrated, may_pass
+from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
 from django_outbox.logs import messages_in_words
 from django_outbox.models import Status
@@ -43,7 +43,7 @@ def database_errors_in_words() -> Iterator[None]:
                 "The outbox's tables are not there, or not as new as the code: migrate."
             ) from error
         is_away = isinstance(error, OperationalError | InterfaceError)
-        if not (is_away or is_denied(error) or may_pass(error)):
+        if not (is_away or is_denied(error) or is_transient(error)):
             raise
         # The driver's first line names servers, databases and users. What it says of rows comes below.
         reason = str(error).partition("\n")[0]

@@ -69,9 +69,9 @@ _LOCK_LEASE = 60.0
 class HeldElsewhere(OperationalError):
     """Another transaction has written what this one has to write first, and may still be rolled back."""
 
-    def __init__(self, patience: float) -> None:
+    def __init__(self, max_wait: float) -> None:
         super().__init__("Another transaction has written the same document.")
-        self.patience = patience
+        self.max_wait = max_wait
 
     def has_error_label(self, label: str) -> bool:
         """As errors of pymongo: the whole transaction may succeed when it is run again."""
@@ -171,7 +171,7 @@ class MongoDB(Database):
             try:
                 return work()
             except HeldElsewhere as error:
-                if monotonic() - began >= error.patience:
+                if monotonic() - began >= error.max_wait:
                     if isinstance(error, HeldByWorker):
                         raise MessageInProgress from error
                     raise
@@ -183,13 +183,13 @@ class MongoDB(Database):
             pause = min(2 * pause, 0.1)
 
     @contextmanager
-    def brief_waits(self, patience: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
+    def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
         try:
             yield
         except DatabaseError as error:
             if not is_retryable(error):
                 raise
-            raise HeldByWorker(patience) from error
+            raise HeldByWorker(max_wait) from error
 
     def refuse_undone(self, effect: str | None) -> None:
         # The server has ended the transaction in which an error was raised, and says so when it is asked.
@@ -256,7 +256,7 @@ class MongoDB(Database):
         return due.replace(microsecond=due.microsecond // 1000 * 1000)
 
     def _insert_new(
-        self, consumer: str, rows: Sequence[Mapping[str, object]], patience: float
+        self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
         if not rows:
             return set()
@@ -268,10 +268,10 @@ class MongoDB(Database):
             changes.append(_insert_missing(key, values, processed_at="$$NOW"))
         inbox = self._collection("django_outbox_processedmessage")
         try:
-            with self.brief_waits(patience), database_errors():
+            with self.lock_timeout(max_wait), database_errors():
                 written = inbox.bulk_write(changes, session=self.connection.session)
         except IntegrityError as error:  # committed since this transaction began
-            raise HeldByWorker(patience) from error
+            raise HeldByWorker(max_wait) from error
         return {ids[position] for position in written.upserted_ids or ()}
 
     def insert_missing(self, rows: Sequence[Model]) -> None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final, assert_never
 
-from django_outbox.amqp import HEARTBEAT, from_amqp
+from django_outbox.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import failed_attempts, has_poison_mark, still_to_wait
 from django_outbox.consumers.policy import (
@@ -125,7 +125,7 @@ class QueueConsumer(Receiver[Delivery]):
         self._has_received = False
         self._is_disconnected = False
         self._has_reduced = False
-        self._is_prefetch_wrong = False
+        self._must_resubscribe = False
         wanted = max(options.prefetch, 2 * self.batch)
         self._prefetch = Prefetch(wanted, len(options.consumed), self.timeout)
 
@@ -173,7 +173,7 @@ class QueueConsumer(Receiver[Delivery]):
     def subscribe(self) -> Subscription:
         """A new subscription to the queues; it connects on its own."""
         self._choose_prefetch()
-        self._is_prefetch_wrong = False
+        self._must_resubscribe = False
         self._read_ahead.clear()  # tags begin anew
         consumed = self._options.consumed
         queues = self._queues.values()
@@ -203,7 +203,7 @@ class QueueConsumer(Receiver[Delivery]):
             )
 
     def _serve(self, subscription: Subscription) -> None:
-        while self.goes_on():
+        while self.should_continue():
             self.on_turn()
             self._turn(subscription)
             if subscription.was_receiving:
@@ -241,25 +241,25 @@ class QueueConsumer(Receiver[Delivery]):
         """Go on with what has waited long enough."""
         self._republisher.try_again()
         if self.waiting:
-            self.go_on_waiting()
+            self.resume_due_lanes()
 
-    def goes_on(self) -> bool:
-        """Not where another prefetch is needed either.
+    def should_continue(self) -> bool:
+        """False once stopped, disconnected, or the prefetch must change.
 
-        That stays so until the next subscription: those that were not begun with would be overtaken.
+        It stays False until the next subscription, or later deliveries would overtake the skipped ones.
         """
         subscription = self._subscription
-        if self._prefetch.is_wrong(subscription.in_hand):
-            self._is_prefetch_wrong = True
-        return not (self.stop.is_set or subscription.is_closed or self._is_prefetch_wrong)
+        if self._prefetch.needs_resize(subscription.unacked):
+            self._must_resubscribe = True
+        return not (self.stop.is_set or subscription.is_closed or self._must_resubscribe)
 
     def flush(self) -> None:
         """Send the gathered acks. If that of a retried delivery were lost, it would come back beside its copy."""
         self._subscription.flush()
 
-    def measured(self, seconds: float, messages: int) -> None:
-        """It decides about the prefetch."""
-        self._prefetch.measured(seconds, messages)
+    def record_duration(self, seconds: float, messages: int) -> None:
+        """Record the handling time, by which the prefetch is sized."""
+        self._prefetch.record_duration(seconds, messages)
 
     def lane_of(self, delivery: Delivery) -> str | None:
         """Its queue, where that is a partition."""
@@ -288,14 +288,14 @@ class QueueConsumer(Receiver[Delivery]):
             queue.readers(takers(self.consumers, message.topic)),
             may_be_poison=may_be_poison(delivery),
             # A queue that has been partitioned since has nowhere to wait.
-            too_early=timedelta(0) if queue.is_ordered else still_to_wait(headers),
+            remaining_delay=timedelta(0) if queue.is_ordered else still_to_wait(headers),
         )
 
     def defer(self, received: Received[Delivery]) -> None:
         """Have it wait for the rest of a delay that no queue is long enough for."""
         self.settle(
             received.delivery,
-            Postpone(received.too_early, ""),
+            Postpone(received.remaining_delay, ""),
             received.message.attempt,
             may_be_poison=received.may_be_poison,
         )
@@ -342,14 +342,14 @@ def _advice(at: str, obstacle: CloseReason) -> str:
         )
     return (
         f"RabbitMQ at {at} says: {obstacle.text}. The queues and exchanges that outbox_consume reads from and"
-        " puts messages aside to are described in OUTBOX['TOPOLOGY'] and made by manage.py"
+        " sends retries and dead letters to are described in OUTBOX['TOPOLOGY'] and made by manage.py"
         " outbox_topology."
     )
 
 
 def _ack_if_heartbeat(delivery: Delivery) -> bool:
     """Acknowledge one of Debezium's heartbeats. False: it is something else."""
-    is_heartbeat = delivery.routing_key.startswith(HEARTBEAT)
+    is_heartbeat = delivery.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX)
     if is_heartbeat:
         delivery.ack()
     return is_heartbeat

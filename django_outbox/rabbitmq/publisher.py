@@ -572,7 +572,7 @@ class ConfirmingConnection(Connection):
 
 _NEIGHBOUR: Final = CloseReason("a neighbour made the broker close the channel", Outcome.NOT_SENT)
 #: No permission for this topic, or something does not exist: it is no fault of the message.
-_OF_THE_SETUP: Final = frozenset({403, 404})
+_SETUP_CODES: Final = frozenset({403, 404})
 #: The broker blames itself: another attempt may succeed.
 _BROKERS_FAULT: Final = frozenset({506, 541})
 
@@ -612,7 +612,7 @@ def bisect_rejected(
 
 def _receipt(message: Outgoing, reason: CloseReason) -> Receipt:
     outcome = Outcome.FAILED if reason.code in _BROKERS_FAULT else Outcome.REJECTED
-    is_unroutable = reason.code in _OF_THE_SETUP
+    is_unroutable = reason.code in _SETUP_CODES
     return Receipt(message.message_id, outcome, reason.text, is_unroutable=is_unroutable)
 
 

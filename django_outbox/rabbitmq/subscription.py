@@ -148,7 +148,7 @@ class Subscription(Connection):
         return self._has_begun.is_set()
 
     @property
-    def in_hand(self) -> int:
+    def unacked(self) -> int:
         """How many deliveries the broker waits for."""
         return len(self._window)
 

@@ -24,7 +24,7 @@ from django_outbox.batches import Batch, Limits
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import read_clock
-from django_outbox.databases.errors import may_pass
+from django_outbox.databases.errors import is_transient
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.log_repeats import counting_repeats
 from django_outbox.policies import UnroutablePolicy, retry_delay
@@ -201,7 +201,7 @@ class Relay:
             else:
                 self._sleep(stop, wakeup)
         except DatabaseError as error:
-            if not may_pass(error):
+            if not is_transient(error):
                 raise
             self._wait_for_database(error)
             return True

@@ -36,7 +36,7 @@ NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"
 ProlongLease: TypeAlias = Callable[[Batch, Set[int]], Batch]
 #: Seconds between two heartbeats while a publisher works in the relay's own thread: a third of the silence by which
 #: a relay is taken to be gone. On SQLite each may be in the way of what a consumer writes.
-HEARTBEAT_INTERVAL = 20.0
+INLINE_HEARTBEAT_INTERVAL = 20.0
 #: Batches in flight to one publisher: while two wait for their confirms, the third is with the database.
 #: Twice as many give a classic queue some more to do and a quorum queue nothing, and a killed relay twice
 #: as much to repeat.
@@ -222,7 +222,7 @@ class InFlightBatches:
         def prolong() -> None:
             due = batch.half_time + 0.01  # after it no round begins
             while (
-                not is_over.wait(min(max(due - monotonic(), 0), HEARTBEAT_INTERVAL))
+                not is_over.wait(min(max(due - monotonic(), 0), INLINE_HEARTBEAT_INTERVAL))
                 and monotonic() < self._call_ends
             ):
                 self._beat()

@@ -30,7 +30,7 @@ from django_outbox.batches import (
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
-from django_outbox.databases.errors import may_pass
+from django_outbox.databases.errors import is_transient
 from django_outbox.models import OutboxMessage
 from django_outbox.policies import RetryPolicy, retry_delay
 
@@ -108,7 +108,7 @@ def _write(
         try:
             return database.settle(batch.token, settlements, delete_published=delete_published)
         except DatabaseError as error:
-            if not may_pass(error):
+            if not is_transient(error):
                 raise
             database.connection.close()
             reason = type(error.__cause__ or error).__name__

@@ -83,14 +83,14 @@ def test_what_it_left_alone_for_another_prefetch_is_not_overtaken(plant):
     for _ in range(10):
         plant.publish(order())
     with closing(Stop()) as consumer.stop, closing(consumer.subscribe()) as subscription:
-        wait_until(lambda: subscription.in_hand == 10, "all are handed over")
+        wait_until(lambda: subscription.unacked == 10, "all are handed over")
         consumer.measured(0.08 * consumer.timeout, 1)
-        assert not consumer.goes_on()
+        assert not consumer.should_continue()
         subscription.take(1, timeout=PATIENCE)[0].ack()
-        wait_until(lambda: subscription.in_hand == 9, "one is acknowledged")
-        assert not consumer.goes_on()
+        wait_until(lambda: subscription.unacked == 9, "one is acknowledged")
+        assert not consumer.should_continue()
     with closing(consumer.subscribe()):
-        assert consumer.goes_on()
+        assert consumer.should_continue()
 
 
 def test_messages_that_are_read_together_are_handled_and_acknowledged_one_by_one(

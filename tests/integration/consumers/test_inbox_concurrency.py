@@ -152,8 +152,8 @@ def test_who_stands_still_in_a_handler_does_not_hold_up_the_others(database, imp
 
 
 def test_who_stands_still_at_an_aggregate_does_not_hold_up_its_next_message(database, monkeypatch):
-    monkeypatch.setattr(type(database).brief_waits, "__defaults__", (0.2,), raising=False)
-    monkeypatch.setattr(type(database).brief_waits.__wrapped__, "__defaults__", (0.2,))
+    monkeypatch.setattr(type(database).lock_timeout, "__defaults__", (0.2,), raising=False)
+    monkeypatch.setattr(type(database).lock_timeout.__wrapped__, "__defaults__", (0.2,))
 
     def of(sequence: int) -> Message:
         return received(aggregate_type="shop.invoice", aggregate_id="7", sequence=sequence)

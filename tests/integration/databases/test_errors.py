@@ -9,7 +9,7 @@ import pytest
 from django.db import Error, IntegrityError, ProgrammingError, connection, connections, transaction
 
 from django_outbox.databases import Database
-from django_outbox.databases.errors import is_disconnect, is_retryable, is_unmigrated, may_pass
+from django_outbox.databases.errors import is_disconnect, is_retryable, is_transient, is_unmigrated
 from django_outbox.models import OutboxMessage
 from tests.support.isolation import isolation
 from tests.support.rows import LIMITS, new_message, write
@@ -210,7 +210,7 @@ def test_a_statement_that_the_server_gives_up_may_pass(database: Database) -> No
     error = error_of(lambda: run(long))
     connection.close()
     assert kind(error) == "neither"
-    assert may_pass(error)
+    assert is_transient(error)
 
 
 @EVERYWHERE
@@ -219,7 +219,7 @@ def test_what_migrations_would_have_made_is_told_from_other_mistakes(database: D
     assert is_unmigrated(error_of(lambda: run("UPDATE testapp_balance SET no_such_column = 1")))
     mistake = error_of(lambda: run("SELECT FROM WHERE"))
     assert not is_unmigrated(mistake)
-    assert not may_pass(mistake)
+    assert not is_transient(mistake)
 
 
 @EVERYWHERE

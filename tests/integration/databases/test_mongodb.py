@@ -14,7 +14,7 @@ from django_outbox import enqueue
 from django_outbox.consumers.inbox import process_once
 from django_outbox.consumers.policy import Processed
 from django_outbox.databases import Database
-from django_outbox.databases.errors import is_disconnect, may_pass
+from django_outbox.databases.errors import is_disconnect, is_transient
 from django_outbox.exceptions import EffectUndone, NotInTransaction
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.messages import Message
@@ -216,4 +216,4 @@ def test_a_server_that_is_away_is_an_outage(database: Database) -> None:
         with pytest.raises(DatabaseError) as raised:
             database.claim(LIMITS, "host:1")
         assert is_disconnect(raised.value)
-        assert may_pass(raised.value)
+        assert is_transient(raised.value)

@@ -262,7 +262,7 @@ def test_a_publish_that_outlives_its_lease_is_never_forced(database, outbox_sett
 def test_while_a_consumer_takes_long_others_take_what_waits_and_nothing_of_the_rest(
     database, monkeypatch, let_pass
 ):
-    monkeypatch.setattr(publish, "HEARTBEAT_INTERVAL", 0.05)
+    monkeypatch.setattr(publish, "INLINE_HEARTBEAT_INTERVAL", 0.05)
     enqueued(2 * publish.INLINE_ROUND + 2)
     other = ScriptedPublisher()
     unhurried = replace(settings_in_force(), lease=timedelta(hours=1))
@@ -294,7 +294,7 @@ def test_while_a_consumer_takes_long_others_take_what_waits_and_nothing_of_the_r
 
 @on_every_database
 def test_a_relay_is_alive_while_a_consumer_takes_long(database, monkeypatch):
-    monkeypatch.setattr(publish, "HEARTBEAT_INTERVAL", 0.05)
+    monkeypatch.setattr(publish, "INLINE_HEARTBEAT_INTERVAL", 0.05)
     enqueued()
 
     told = []
