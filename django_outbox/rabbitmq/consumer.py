@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final, assert_never
 
+from pika.spec import ACCESS_REFUSED
+
 from django_outbox.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import failed_attempts, has_poison_mark, still_to_wait
@@ -43,7 +45,7 @@ from django_outbox.policies import retry_delay
 from django_outbox.rabbitmq.connection import CloseReason
 from django_outbox.rabbitmq.options import ConnectionOptions
 from django_outbox.rabbitmq.retries import Republisher, first_routing_key
-from django_outbox.rabbitmq.subscription import ACCESS_REFUSED, Delivery, Subscription
+from django_outbox.rabbitmq.subscription import Delivery, Subscription
 from django_outbox.rabbitmq.topology import (
     WHERE,
     Topology,

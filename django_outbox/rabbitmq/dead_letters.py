@@ -17,6 +17,8 @@ from time import monotonic, sleep
 from typing import Any, Final
 from uuid import UUID
 
+from pika.spec import ACCESS_REFUSED, NOT_FOUND
+
 from django_outbox.amqp import BUCKETS, bucket_of
 from django_outbox.consumers.dead_letters import (
     DeadLetter,
@@ -35,7 +37,7 @@ from django_outbox.rabbitmq.management import read_delivery_limit
 from django_outbox.rabbitmq.options import ConnectionOptions
 from django_outbox.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
 from django_outbox.rabbitmq.retries import CONFIRM_TIMEOUT, copy_of, first_routing_key
-from django_outbox.rabbitmq.subscription import ACCESS_REFUSED, Delivery, Subscription
+from django_outbox.rabbitmq.subscription import Delivery, Subscription
 from django_outbox.rabbitmq.topology import (
     NO_LIMIT,
     PARTITION_HEADER,
@@ -55,7 +57,6 @@ _RETURN_TIMEOUT: Final = 2.0
 #: Seconds to connect where only a number is asked for, by pages and probes that should not wait.
 _COUNT_TIMEOUT: Final = 2.0
 
-_NOT_FOUND: Final = 404
 _RESOURCE_LOCKED: Final = 405
 
 #: Why RabbitMQ dead-letters a message by itself.
@@ -257,7 +258,7 @@ def _declare(
 
 
 def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
-    if reason.code == _NOT_FOUND:
+    if reason.code == NOT_FOUND:
         return DeadLettersUnavailable(
             f"RabbitMQ has no queue {queue!r}. Those of OUTBOX['TOPOLOGY'] are made by outbox_topology."
         )

@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Final
 from uuid import UUID, uuid4
 
 from pika import exceptions, spec
+from pika.spec import ACCESS_REFUSED, NOT_FOUND
 
 from django_outbox.amqp import SHORT_STRING_BYTES
 from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text
@@ -360,9 +361,6 @@ _BLOCKED_GRACE: Final = 1.0
 #: Of a batch's time, how much may pass before the broker is probed.
 _PROBE_AFTER: Final = 0.75
 _NO_ANSWER: Final = CloseReason("the broker does not answer")
-#: The broker's answer to a probe by a user who may not write to the default exchange.
-_ACCESS_REFUSED: Final = 403
-_NOT_FOUND: Final = 404
 
 
 class ConfirmingConnection(Connection):
@@ -479,7 +477,7 @@ class ConfirmingConnection(Connection):
         if not isinstance(error, exceptions.ChannelClosedByBroker):
             return  # the connection has ended, and will say how
         reason = refusal(error)
-        if reason.code == _NOT_FOUND:
+        if reason.code == NOT_FOUND:
             reason = replace(reason, text=f"{reason.text} (manage.py outbox_topology makes it)")
         if not was_ready:
             self.cut(CloseReason(f"the broker opens no channel: {reason.text}"))
@@ -560,7 +558,7 @@ class ConfirmingConnection(Connection):
 
         def closed(channel: Any, error: BaseException) -> None:
             if isinstance(error, exceptions.ChannelClosedByBroker):
-                is_answer = error.reply_code == _ACCESS_REFUSED
+                is_answer = error.reply_code == ACCESS_REFUSED
                 self._end_batch(probe, None if is_answer else refusal(error))
 
         if self.pika.is_open:
@@ -572,7 +570,7 @@ class ConfirmingConnection(Connection):
 
 _NEIGHBOUR: Final = CloseReason("a neighbour made the broker close the channel", Outcome.NOT_SENT)
 #: No permission for this topic, or something does not exist: it is no fault of the message.
-_SETUP_CODES: Final = frozenset({403, 404})
+_SETUP_CODES: Final = frozenset({ACCESS_REFUSED, NOT_FOUND})
 #: The broker blames itself: another attempt may succeed.
 _BROKERS_FAULT: Final = frozenset({506, 541})
 

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from pika import exceptions
 from pika.channel import Channel
+from pika.spec import ACCESS_REFUSED
 
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.frames import RawDelivery, RawProperties, parse_properties
@@ -29,8 +30,6 @@ _GATHER: Final = 0.05
 #: Seconds that ``flush`` waits for the broker.
 _FLUSH_TIMEOUT: Final = 2.0
 #: RabbitMQ 4 tells whether something exists only to users who have a right on it; 4.2.6 and 4.3.0 want the
-#: right to configure it.
-ACCESS_REFUSED: Final = 403
 
 
 class Delivery(NamedTuple):

@@ -26,6 +26,7 @@ from typing import Any, Final, Literal, TypeAlias, assert_never
 from urllib.parse import urlsplit
 
 from pika import exceptions
+from pika.spec import NOT_FOUND, PRECONDITION_FAILED
 
 from django_outbox.amqp import BUCKETS
 from django_outbox.conf import (
@@ -404,8 +405,6 @@ def _arguments(value: Any) -> Mapping[str, Any]:
 # Nothing that exists is changed or deleted, but for what chooses between a queue's partitions: RabbitMQ cannot
 # change a queue's arguments, and a queue holds messages. A contradiction is reported with the broker's own words.
 
-_NOT_FOUND: Final = 404
-_INEQUIVALENT: Final = 406
 _UNKNOWN_TYPE: Final = 503
 _PLUGIN: Final = "rabbitmq_consistent_hash_exchange"
 
@@ -461,7 +460,7 @@ def _find(item: Item, broker: Callable[[], AskingConnection], *, dry_run: bool) 
         refused = broker().declare(item)
         return Finding(item, State.REFUSED, refused.text) if refused else Finding(item, State.BOUND)
     absent = broker().declare(item, passive=True)
-    if absent and absent.code != _NOT_FOUND:
+    if absent and absent.code != NOT_FOUND:
         return Finding(item, State.REFUSED, absent.text)
     if absent and dry_run:
         return Finding(item, State.MISSING)
@@ -471,7 +470,7 @@ def _find(item: Item, broker: Callable[[], AskingConnection], *, dry_run: bool) 
         return Finding(item, State.CREATED if absent else State.EXISTS)
     if refused.code == _UNKNOWN_TYPE and isinstance(item, Exchange):
         return Finding(item, State.REFUSED, _unknown_type(item))
-    is_other = refused.code == _INEQUIVALENT and not absent
+    is_other = refused.code == PRECONDITION_FAILED and not absent
     return Finding(item, State.CONFLICT if is_other else State.REFUSED, refused.text)
 
 
@@ -499,7 +498,7 @@ def _is_in_use(queue: str, broker: AskingConnection) -> bool:
         lambda channel, done: channel.queue_declare(queue, passive=True, callback=done)
     )
     if isinstance(answer, CloseReason):
-        return answer.code != _NOT_FOUND
+        return answer.code != NOT_FOUND
     return bool(answer.method.message_count or answer.method.consumer_count)
 
 
