@@ -34,6 +34,7 @@ from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.claims import (
     EXPIRED,
     FAILED,
+    MESSAGE_COLUMNS,
     PUBLISHED,
     RELEASED,
     SETTLE,
@@ -165,20 +166,7 @@ CASE {kind} WHEN 'debezium' THEN 'published' ELSE 'pending' END, CASE {kind} WHE
 # in the same transaction: the table is always empty, and only the log has them.
 
 #: Columns of the copy, by the same names in both tables. Some are text there: ``Database.copied_as``.
-COPIED_COLUMNS = (
-    "id",
-    "message_id",
-    "topic",
-    "schema_version",
-    "aggregate_type",
-    "aggregate_id",
-    "sequence",
-    "payload",
-    "headers",
-    "correlation_id",
-    "causation_id",
-    "created_at",
-)
+COPIED_COLUMNS = ("id", *MESSAGE_COLUMNS)
 _COPY = """
 INSERT INTO {captured} ({columns}) SELECT {values} FROM {listed} ORDER BY id
 """

@@ -272,13 +272,8 @@ class Lease:
 
 # What a claim reads from the table, and the messages it becomes. On the relay's hot path.
 
-#: What a claim returns. JSON columns are asked for as text: the payload travels exactly as stored and is decoded
-#: by nobody on the way. ``unroutable_for`` is no column, but the seconds since ``unroutable_since``.
-CLAIMED_COLUMNS = (
-    "id",
-    "attempts",
-    "size",
-    "unroutable_for",
+#: The columns that travel with a message, whoever sends it: a relay, Debezium, or a replay to one consumer.
+MESSAGE_COLUMNS = (
     "message_id",
     "payload",
     "headers",
@@ -291,6 +286,9 @@ CLAIMED_COLUMNS = (
     "correlation_id",
     "causation_id",
 )
+#: What a claim returns. JSON columns are asked for as text: the payload travels exactly as stored and is decoded
+#: by nobody on the way. ``unroutable_for`` is no column, but the seconds since ``unroutable_since``.
+CLAIMED_COLUMNS = ("id", "attempts", "size", "unroutable_for", *MESSAGE_COLUMNS)
 
 
 def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
@@ -346,7 +344,8 @@ LAST_ERROR_LENGTH = 2000
 
 PUBLISHED = "status = 'published', published_at = {now}"
 RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
-EXPIRED = "status = 'discarded', last_error = 'it expired before it was sent'"
+EXPIRED_REASON = "it expired before it was sent"
+EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"
 #: Beside ``FailedRow``, whose fields are columns here. An unroutable message gets its attempt back, but for the
 #: first: by it the row holds its place in its aggregate. A time from before a requeue, which sets attempts to
 #: 0, is written over. In this order: MySQL may read what it has just set.

@@ -46,6 +46,7 @@ from django_outbox.databases.capturing import log_class
 from django_outbox.databases.claims import (
     CLAIMED_COLUMNS,
     EVERYTHING,
+    EXPIRED_REASON,
     Dialect,
     FailedRow,
     Fragment,
@@ -572,9 +573,7 @@ def _within(most: int, sizes: Iterable[tuple[int, int]]) -> list[int]:
 _LEASE_ENDS = {"lease_token": None, "lease_expires_at": None}
 _PUBLISHED = [{"$set": {"status": "published", "published_at": "$$NOW", **_LEASE_ENDS}}]
 _RELEASED = [{"$set": {"attempts": {"$max": [0, {"$subtract": ["$attempts", 1]}]}, **_LEASE_ENDS}}]
-_EXPIRED = [
-    {"$set": {"status": "discarded", "last_error": "it expired before it was sent", **_LEASE_ENDS}}
-]
+_EXPIRED = [{"$set": {"status": "discarded", "last_error": EXPIRED_REASON, **_LEASE_ENDS}}]
 
 
 def _failed(message: FailedRow) -> list[dict[str, Any]]:

@@ -18,6 +18,7 @@ from django.db.models.functions import Cast
 
 from django_outbox.celery.format import task_for
 from django_outbox.conf import outbox_settings
+from django_outbox.databases.claims import MESSAGE_COLUMNS
 from django_outbox.databases.clock import as_utc
 from django_outbox.exceptions import ReplayStopped
 from django_outbox.messages import Message
@@ -30,18 +31,7 @@ from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
 from django_outbox.routing import EVENT_KINDS
 
-_COLUMNS = (
-    "message_id",
-    "topic",
-    "schema_version",
-    "aggregate_type",
-    "aggregate_id",
-    "sequence",
-    "headers",
-    "correlation_id",
-    "causation_id",
-    "created_at",
-)
+_COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 
 
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
