@@ -226,13 +226,14 @@ def test_a_poison_message_takes_no_stored_offsets_with_it(
     assert group.committed() == 1
 
 
-def test_a_poison_message_behind_one_that_fails_does_not_bring_that_one_back(
-    database: Database, kafka: KafkaBroker, workers: Workers
+@pytest.mark.parametrize("topic", [order().topic, "product.added"], ids=["rejected", "unwanted"])
+def test_a_poison_message_behind_one_without_effect_does_not_bring_that_one_back(
+    database: Database, kafka: KafkaBroker, workers: Workers, topic: str
 ) -> None:
-    """After every restart the first became one more dead letter, and no attempt of the second was counted."""
-    group = Group(kafka, partitions=1)
+    """After every restart the first came again, and no attempt of the second was counted."""
+    group = Group(kafka, partitions=1, WITHOUT_CONSUMER="acknowledge")
     consumer = start(workers, group)
-    group.publish(order(do="reject"), order(do="die"))
+    group.publish(replace(order(do="reject"), topic=topic), order(do="die"))
     wait_until(lambda: not consumer.is_alive, "the poison has ended its consumer")
     assert group.committed() == 1
     assert ProcessedMessage.objects.get().consumer == f"at work from {group.queue}"
