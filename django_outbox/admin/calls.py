@@ -18,9 +18,8 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.actions import ReasonForm, chosen_ids
 from django_outbox.admin.audit import audit_rows
 from django_outbox.admin.inbox import ByMessageId
-from django_outbox.idempotency.calls import idempotency_key
+from django_outbox.idempotency.calls import idempotency_key, resolve
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
-from django_outbox.operations.calls import resolve
 from django_outbox.operations.selection import every_message
 
 if TYPE_CHECKING:

@@ -17,7 +17,8 @@ from django.db import Error as DatabaseError
 from django.db import IntegrityError, router
 from django.db.models import F, Model, Q, QuerySet
 
-from django_outbox.consumers.inbox import database_answers
+from django_outbox.consumers.inbox import database_answers, inbox_alias
+from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
@@ -30,7 +31,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
-from django_outbox.models import CallState, ExternalCall, ProcessedMessage
+from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
 from django_outbox.validation import MAX_DEPTH
 
 # Reservations: rows that are committed before the work they announce begins.
@@ -398,3 +399,38 @@ def to_stored(outcome: Any) -> Any:
 def _from_stored(outcome: Any) -> Any:
     is_text = isinstance(outcome, dict) and [*outcome] == [_AS_TEXT]
     return json.loads(outcome[_AS_TEXT]) if is_text else outcome
+
+
+# Calls to other systems (``once_outside``) whose outcome nobody knows, and what people say became of them.
+
+
+def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
+    """The unresolved calls of each database that this project's consumers are known to write to."""
+    aliases = {router.db_for_write(ExternalCall), *map(inbox_alias, all_consumers())}
+    for alias in sorted(aliases):
+        if router.allow_migrate_model(alias, ExternalCall):
+            # The redundant condition on the state lets the planner use the index.
+            states = (CallState.RESERVED, CallState.UNKNOWN)
+            yield ExternalCall.objects.using(alias).unresolved().filter(state__in=states)
+
+
+def resolve(
+    calls: ExternalCallQuerySet, *, took_effect: bool, outcome: Any = None, reason: str = ""
+) -> int:
+    """Say what became of the unresolved ones of these calls; returns how many there were.
+
+    A call that took effect is never made again: later deliveries of its message get the outcome, None where
+    nobody knows it. One that had no effect is made again at the next delivery. The reason is kept in
+    ``last_error``: write no personal data into it.
+    """
+    said = "said to have taken effect" if took_effect else "said to have had no effect"
+    note = f"{said}: {' '.join(reason.split())}" if reason.strip() else said
+    # A worker that was presumed dead can still overwrite a call that is resolved as failed.
+    return calls.unresolved().update(
+        state=CallState.SUCCEEDED if took_effect else CallState.FAILED,
+        outcome=to_stored(outcome) if took_effect else None,
+        last_error=note[:255],
+        lease_token=None,
+        lease_expires_at=None,
+        updated_at=DatabaseNow(),
+    )

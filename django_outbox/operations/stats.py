@@ -19,13 +19,13 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
+from django_outbox.idempotency.calls import unresolved_calls
 from django_outbox.models import (
     IsBlocked,
     OutboxMessage,
     OutboxMessageQuerySet,
     RelayProcess,
 )
-from django_outbox.operations.calls import unresolved_calls
 from django_outbox.operations.dead_letters import count_dead_letters
 from django_outbox.operations.states import MessageState
 from django_outbox.routing import Kind

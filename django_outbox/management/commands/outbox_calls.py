@@ -8,10 +8,9 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from django_outbox.idempotency.calls import idempotency_key
+from django_outbox.idempotency.calls import idempotency_key, resolve, unresolved_calls
 from django_outbox.management.arguments import add_message_ids, database_errors_in_words
 from django_outbox.models import ExternalCall
-from django_outbox.operations.calls import resolve, unresolved_calls
 from django_outbox.times import shown
 
 #: Calls that are listed.
