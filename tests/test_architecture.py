@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -36,23 +37,11 @@ OWNERS = {
     "health_check": {"contrib.health"},
 }
 
-#: Decisions without I/O: importing them loads neither Django nor a broker.
-PURE = [
-    "amqp",
-    "batches",
-    "celery.format",
-    "consumers.policy",
-    "cloudevents",
-    "encryption.crypto",
-    "encryption.jwe",
-    "encryption.keyrings",
-    "encryption.normalisers",
-    "messages",
-    "policies",
-    "publishers.base",
-    "relay.policy",
-    "routing",
+_CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"][
+    "importlinter"
 ]
+#: Decisions without I/O: importing them loads neither Django nor a broker.
+[PURE] = (each for each in _CONTRACTS["contracts"] if each["id"] == "decisions")
 
 
 def modules() -> dict[str, Path]:
@@ -112,16 +101,16 @@ def test_encryption_can_be_used_alone() -> None:
     assert strangers == set()
 
 
-@pytest.mark.parametrize("module", PURE)
+@pytest.mark.parametrize("module", PURE["source_modules"])
 def test_a_decision_module_loads_neither_django_nor_a_broker(module: str) -> None:
     script = (
-        f"import sys; import django_outbox.{module};"
+        f"import sys; import {module};"
         " print(*sorted({name.split('.')[0] for name in sys.modules}))"
     )
     loaded = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT
     ).stdout.split()
-    assert {"django", "pika", "celery", "kombu", "psycopg"}.isdisjoint(loaded)
+    assert set(PURE["forbidden_modules"]).isdisjoint(loaded)
 
 
 def test_importing_the_package_loads_neither_django_nor_a_model() -> None:
@@ -135,7 +124,7 @@ def test_importing_the_package_loads_neither_django_nor_a_model() -> None:
 def test_a_process_that_only_enqueues_loads_no_broker() -> None:
     script = (
         "import sys, django; django.setup(); from django_outbox import enqueue;"
-        " print(*(name for name in ('pika', 'celery', 'kombu') if name in sys.modules))"
+        " print(*(name for name in ('pika', 'celery', 'kombu', 'confluent_kafka') if name in sys.modules))"
     )
     ran = subprocess.run(
         [sys.executable, "-c", script],
