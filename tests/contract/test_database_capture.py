@@ -8,12 +8,11 @@ import pytest
 from django.db import connection, transaction
 from django.utils import timezone
 
-from django_outbox import enqueue
+from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.exceptions import InvalidSchedule
 from django_outbox.models import CapturedMessage, OutboxMessage
 from django_outbox.operations.changes import replay
 from django_outbox.operations.prune import prune
-from django_outbox.producer import Event, enqueue_many
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
 from tests.support.threads import PATIENCE, elsewhere

@@ -16,10 +16,9 @@ import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from django_outbox import enqueue
+from django_outbox import Message, enqueue
 from django_outbox.amqp import from_amqp
 from django_outbox.kafka.records import KafkaRecord, from_kafka, properties_of
-from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.changes import replay
 from django_outbox.relay.loop import Relay

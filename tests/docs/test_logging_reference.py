@@ -14,10 +14,9 @@ from typing import Any
 import pytest
 from django.db import transaction
 
-from django_outbox import enqueue
+from django_outbox import Message, enqueue
+from django_outbox.consumers import Consumer
 from django_outbox.consumers.delivery import deliver
-from django_outbox.consumers.registry import Consumer
-from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay

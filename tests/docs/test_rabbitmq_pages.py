@@ -10,8 +10,9 @@ import pytest
 
 from django_outbox.amqp import HEADERS_BYTES, bucket_of, header_problem
 from django_outbox.cloudevents import ATTRIBUTES, PREFIXES
+from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 from django_outbox.rabbitmq.options import ConnectionOptions, read_connection_options
-from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT, OPTIONS, RabbitMQPublisher
+from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT, OPTIONS
 
 ROOT = Path(__file__).parents[2]
 HOWTO = (ROOT / "docs/howto/rabbitmq.md").read_text("utf-8")

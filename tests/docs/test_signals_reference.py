@@ -12,8 +12,8 @@ from django.db import transaction
 from django.dispatch import Signal
 
 from django_outbox import enqueue, signals
+from django_outbox.consumers import Consumer
 from django_outbox.consumers.delivery import deliver
-from django_outbox.consumers.registry import Consumer
 from django_outbox.operations.prune import prune
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay

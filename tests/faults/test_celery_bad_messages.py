@@ -8,9 +8,9 @@ from uuid import UUID, uuid4
 
 import pika
 
+from django_outbox import Message
 from django_outbox.celery.format import ARGS_REPR, to_celery
 from django_outbox.databases import Database
-from django_outbox.messages import Message
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.raw_headers import EVERY_TYPE, raw_properties, text

@@ -11,9 +11,9 @@ from uuid import uuid4
 import pika
 import pytest
 
+from django_outbox import Message
 from django_outbox.celery.format import ARGS_REPR
 from django_outbox.databases import Database
-from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.rabbitmq.subscription import Subscription
 from tests.support.messages import received

@@ -14,12 +14,12 @@ import redis
 from celery import Celery
 from kombu import Connection, Producer
 
+from django_outbox import Message
 from django_outbox.celery.format import to_celery
-from django_outbox.celery.publisher import CeleryPublisher
 from django_outbox.databases import Database
-from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.celery import CeleryPublisher
 from tests.support import services
 from tests.support.messages import received
 from tests.support.publishing import outcomes

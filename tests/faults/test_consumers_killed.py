@@ -8,11 +8,19 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from django_outbox.consumers import Consumer, Processed, process_once
+from django_outbox.consumers import (
+    NOT_MADE,
+    Consumer,
+    Found,
+    Processed,
+    idempotent_request,
+    once_outside,
+    process_once,
+)
 from django_outbox.context import context
 from django_outbox.exceptions import CallInProgress, OutcomeUnknown
-from django_outbox.idempotency.calls import NOT_MADE, Found, NotMade, once_outside
-from django_outbox.idempotency.http import REPLAYED, idempotent_request
+from django_outbox.idempotency.calls import NotMade
+from django_outbox.idempotency.http import REPLAYED
 from django_outbox.models import CallState, ExternalCall, ProcessedMessage, StoredResponse
 from tests.conftest import EVERY_DATABASE
 from tests.support import consumer_children as children

@@ -18,10 +18,10 @@ from uuid import uuid4
 import pika
 import pytest
 
+from django_outbox import Message
 from django_outbox.consumers import Consumer
 from django_outbox.databases import Database
 from django_outbox.exceptions import PostponeMessage, RejectMessage
-from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from django_outbox.rabbitmq.subscription import Subscription
 from tests.support.journeys import consume

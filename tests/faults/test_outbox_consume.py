@@ -13,8 +13,8 @@ import pytest
 from django.db import connection
 
 from django_outbox.amqp import to_amqp
+from django_outbox.consumers import Consumer
 from django_outbox.consumers.headers import POISON
-from django_outbox.consumers.registry import Consumer
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.rabbitmq.connection import Connection
 from django_outbox.rabbitmq.consumer import ConsumerOptions, QueueConsumer

@@ -9,8 +9,8 @@ from uuid import uuid4
 import pytest
 
 from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 from django_outbox.rabbitmq.frames import publish_frames
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 from tests.support.publishing import by_message, make_message, make_messages, outcomes
 from tests.support.rabbitmq import NODE_FRAME_MAX, NODE_MAX_MESSAGE_SIZE, impatient
 from tests.support.threads import Worker, wait_until

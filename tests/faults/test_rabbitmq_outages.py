@@ -7,7 +7,7 @@ import time
 import pytest
 
 from django_outbox.publishers.base import Outcome
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
+from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 from tests.support.publishing import make_messages, outcomes
 from tests.support.rabbitmq import NO_ANSWER, impatient
 from tests.support.threads import Worker, wait_until

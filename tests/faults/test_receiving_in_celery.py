@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from django_outbox import Message
 from django_outbox.databases import Database
-from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from tests.support.messages import received
 from tests.support.plants import Plant, plant

@@ -10,9 +10,8 @@ import pytest
 from django.db import connection, transaction
 from django.db.models.functions import Now
 
-from django_outbox import enqueue
+from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.producer import Event, enqueue_many
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import EXIT_AT_ONCE, Stop

@@ -7,10 +7,9 @@ from math import inf
 import pytest
 from django.db import connection, transaction
 
-from django_outbox import enqueue
+from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.batches import Batch
 from django_outbox.models import OutboxMessage
-from django_outbox.producer import Event, enqueue_many
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop

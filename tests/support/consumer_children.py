@@ -9,12 +9,10 @@ from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory
 
-from django_outbox.consumers import Consumer, process_once
+from django_outbox import Message
+from django_outbox.consumers import Consumer, idempotent_request, once_outside, process_once
 from django_outbox.consumers.delivery import process_batch
 from django_outbox.context import context
-from django_outbox.idempotency.calls import once_outside
-from django_outbox.idempotency.http import idempotent_request
-from django_outbox.messages import Message
 from tests.support.children import Say, stand_still
 from tests.support.messages import received
 from tests.testapp.models import Balance, LedgerEntry

@@ -24,7 +24,7 @@ from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
 
-from django_outbox.idempotency.http import idempotent_request
+from django_outbox.consumers import idempotent_request
 from tests.testapp.models import Balance, LedgerEntry
 
 

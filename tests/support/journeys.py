@@ -9,7 +9,8 @@ from typing import Any
 from django.db import transaction
 
 from django_outbox import enqueue
-from django_outbox.consumers.registry import Consumer, Handler
+from django_outbox.consumers import Consumer
+from django_outbox.consumers.registry import Handler
 from django_outbox.models import OutboxMessage
 from django_outbox.rabbitmq.consumer import ConsumerOptions, QueueConsumer
 from django_outbox.relay.loop import Relay

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from uuid import uuid4
 
-from django_outbox.messages import Message
+from django_outbox import Message
 
 
 def received(**changes: Any) -> Message:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 from uuid import uuid4
 
-from django_outbox.messages import Message
+from django_outbox import Message
 from django_outbox.publishers.base import Outcome, Receipt
 
 

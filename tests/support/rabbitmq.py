@@ -24,7 +24,7 @@ from uuid import UUID, uuid4
 import pika
 import pytest
 
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
+from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 from tests.support import services
 from tests.support.certificates import Authority
 from tests.support.ports import free_port, listens

@@ -9,7 +9,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management import call_command
 
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
+from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 from tests.support.children import Child, Say
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from hypothesis import strategies as st
 
-from django_outbox.messages import Message
+from django_outbox import Message
 
 #: Unicode text as databases hold it: no NUL, no lone surrogate.
 TEXT = st.text(st.characters(exclude_characters="\0", exclude_categories=("Cs",)), max_size=60)

@@ -14,9 +14,8 @@ from typing import Any
 from django.db import transaction
 from django.db.models import F
 
-from django_outbox import enqueue
+from django_outbox import Message, enqueue
 from django_outbox.exceptions import PostponeMessage, RejectMessage
-from django_outbox.messages import Message
 from tests.testapp.models import Balance, LedgerEntry
 
 PATIENCE = 60

@@ -6,8 +6,8 @@ from collections import Counter
 
 from django.db import connection
 
+from django_outbox import Message
 from django_outbox.consumers import consumer
-from django_outbox.messages import Message
 from tests.testapp.models import LedgerEntry
 from tests.transports.behaviour import act, note
 

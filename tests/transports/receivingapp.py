@@ -7,7 +7,7 @@ import os
 from celery import Celery
 from kombu import Queue
 
-from django_outbox.celery.receiver import install
+from django_outbox.contrib.celery import install
 
 QUEUE = os.environ["CHILD_QUEUE"]
 

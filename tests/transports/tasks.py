@@ -6,8 +6,8 @@ from typing import Any
 
 from celery import Task, shared_task
 
-from django_outbox.celery.task import ConsumerMixin, ConsumerTask
-from django_outbox.messages import Message
+from django_outbox import Message
+from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from tests.transports.behaviour import act, note
 from tests.transports.consumers import update_one
 

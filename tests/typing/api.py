@@ -10,14 +10,13 @@ from datetime import timedelta
 from typing import assert_type
 from uuid import UUID
 
-from django_outbox import Message, current_context, enqueue, enqueue_many
+from django_outbox import Event, Message, current_context, enqueue, enqueue_many
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers import Processed, consumer, process_once
 from django_outbox.context import HandlingContext, context
 from django_outbox.event_types import event_type
 from django_outbox.messages import HeaderValue
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
-from django_outbox.producer import Event
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
 from django_outbox.publishers.registry import publisher_for
 from tests.testapp.models import Invoice

@@ -6,7 +6,8 @@ from uuid import NAMESPACE_URL, UUID, uuid1, uuid4, uuid5
 
 import pytest
 
-from django_outbox.messages import Message, event_identity
+from django_outbox import Message
+from django_outbox.messages import event_identity
 
 DERIVED = str(uuid5(NAMESPACE_URL, "https://shop.example/orders/1"))
 SPELLINGS = ["{0}", "{{{0}}}", "urn:uuid:{0}", "URN:UUID:{0}"]

@@ -11,7 +11,7 @@ import pika
 import pytest
 from django.contrib.admin.models import LogEntry
 
-from django_outbox.messages import Message
+from django_outbox import Message
 from tests.integration.admin.conftest import LIST, NAME, TOPIC
 from tests.support.plants import Plant
 from tests.support.publishing import make_message

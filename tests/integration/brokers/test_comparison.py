@@ -11,8 +11,10 @@ from uuid import uuid4
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_outbox.consumers.registry import consumer, isolated_registry
-from django_outbox.event_types.registry import event_type, forget_event_type
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.event_types import event_type
+from django_outbox.event_types.registry import forget_event_type
 from tests.support.rabbitmq import Node
 
 Settings = Callable[..., None]

@@ -16,13 +16,13 @@ import pika
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_outbox import Message
+from django_outbox.consumers import Consumer
 from django_outbox.consumers.dead_letters import Decision
-from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import RejectMessage
-from django_outbox.messages import Message
 from django_outbox.operations.dead_letters import dead_letters
 from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.rabbitmq.management import read_delivery_limit

@@ -13,7 +13,7 @@ import pika
 import pytest
 from django.core.management import call_command
 
-from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.broker import State

@@ -12,8 +12,9 @@ from django.utils import timezone
 from kombu import Exchange, Queue
 
 from django_outbox import enqueue
-from django_outbox.celery.task import ConsumerTask
-from django_outbox.event_types.registry import event_type, forget_event_type
+from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.event_types import event_type
+from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
 from tests.conftest import EVERY_DATABASE
 

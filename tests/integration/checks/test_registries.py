@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from django_outbox.consumers.registry import consumer, isolated_registry
-from django_outbox.event_types.registry import event_type, forget_event_type
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.event_types import event_type
+from django_outbox.event_types.registry import forget_event_type
 
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 

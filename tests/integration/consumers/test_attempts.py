@@ -8,12 +8,12 @@ from datetime import timedelta
 
 import pytest
 
+from django_outbox import Message
 from django_outbox.consumers import Consumer, Mode, Processed, process_once
 from django_outbox.consumers.delivery import AttemptRecord
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from tests.support.messages import received
 from tests.support.threads import Worker, wait_for

@@ -7,12 +7,11 @@ import pytest
 from django.db import IntegrityError, connections, transaction
 from django.test.utils import CaptureQueriesContext
 
+from django_outbox import Message, current_context
 from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.delivery import process_batch
 from django_outbox.consumers.policy import Failed, Failure
-from django_outbox.context import current_context
 from django_outbox.exceptions import RejectMessage
-from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received

@@ -11,12 +11,11 @@ from celery import Celery
 from celery.exceptions import Retry
 from django.db import OperationalError, transaction
 
-from django_outbox import current_context, enqueue
+from django_outbox import Message, current_context, enqueue
 from django_outbox.celery.format import to_celery
-from django_outbox.celery.task import ConsumerMixin, ConsumerTask
+from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from django_outbox.databases import Database
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage, RejectMessage
-from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.messages import received

@@ -4,8 +4,8 @@ import pytest
 from django.db import connections, transaction
 from django.test.utils import CaptureQueriesContext
 
+from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed, inbox, process_once
-from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received

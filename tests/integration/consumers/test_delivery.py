@@ -7,12 +7,12 @@ from datetime import timedelta
 import pytest
 from django.db import DatabaseError, IntegrityError, OperationalError, connections, transaction
 
+from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.inbox import MAX_LOST_CONNECTIONS, database_answers, failure_of
 from django_outbox.consumers.policy import Ack, Failure, GiveUp, Postpone, RetryLater
 from django_outbox.exceptions import PostponeMessage, RejectMessage
-from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from django_outbox.signals import consumer_failed
 from tests.conftest import EVERY_DATABASE

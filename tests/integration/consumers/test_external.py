@@ -12,7 +12,17 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import DataError, OperationalError, connection, transaction
 from django.test import TestCase
 
-from django_outbox.consumers import Consumer, Mode, Processed, process_once
+from django_outbox import Message
+from django_outbox.consumers import (
+    NOT_MADE,
+    Consumer,
+    Found,
+    Mode,
+    Processed,
+    once_outside,
+    process_once,
+    same_key_again,
+)
 from django_outbox.context import context
 from django_outbox.exceptions import (
     CallInProgress,
@@ -20,8 +30,6 @@ from django_outbox.exceptions import (
     InTransaction,
     OutcomeUnknown,
 )
-from django_outbox.idempotency.calls import NOT_MADE, Found, once_outside, same_key_again
-from django_outbox.messages import Message
 from django_outbox.models import CallState, ExternalCall
 from tests.conftest import EVERY_DATABASE
 from tests.support.error_reports import reported

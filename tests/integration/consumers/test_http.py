@@ -17,13 +17,14 @@ from django.test import AsyncClient, Client, RequestFactory, TestCase, override_
 from django.test.client import encode_multipart
 from django.views import View
 
+from django_outbox.consumers import idempotent_request
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
     InTransaction,
     ResponseNotStorable,
 )
-from django_outbox.idempotency.http import REPLAYED, IdempotencyPolicy, idempotent_request
+from django_outbox.idempotency.http import REPLAYED, IdempotencyPolicy
 from django_outbox.models import StoredResponse
 from tests.conftest import EVERY_DATABASE
 from tests.support.error_reports import reported

@@ -14,7 +14,7 @@ import pytest
 from django.core.cache import cache
 from pika import BasicProperties
 
-from django_outbox import current_context, enqueue
+from django_outbox import Message, current_context, enqueue
 from django_outbox.amqp import from_amqp
 from django_outbox.celery.format import from_celery, to_celery
 from django_outbox.cloudevents import (
@@ -24,13 +24,19 @@ from django_outbox.cloudevents import (
     split_headers,
     structured_text,
 )
-from django_outbox.consumers import Consumer, Mode, Processed, consumer, process_once
+from django_outbox.consumers import (
+    Consumer,
+    Found,
+    Mode,
+    Processed,
+    consumer,
+    once_outside,
+    process_once,
+)
 from django_outbox.consumers.delivery import process_batch
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.context import context
-from django_outbox.idempotency.calls import Found, once_outside
 from django_outbox.kafka.records import to_kafka
-from django_outbox.messages import Message
 from django_outbox.models import (
     AggregateCursor,
     CallState,

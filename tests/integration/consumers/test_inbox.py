@@ -8,15 +8,14 @@ import pytest
 from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.test import TestCase
 
+from django_outbox import Message, current_context
 from django_outbox.consumers import Consumer, Processed, consumer, process_once
-from django_outbox.context import current_context
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
     MalformedMessage,
     UnknownConsumer,
 )
-from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received

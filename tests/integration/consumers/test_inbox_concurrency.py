@@ -10,12 +10,12 @@ import pytest
 from django.db import InternalError, OperationalError, connections, transaction
 from django.db.models import F
 
+from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed, delivery, process_once
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, Postpone
 from django_outbox.databases import Database
 from django_outbox.exceptions import EffectUndone, MessageInProgress
-from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received

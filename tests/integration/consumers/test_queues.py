@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from django_outbox.consumers.registry import Consumer, consumer
+from django_outbox import Message
+from django_outbox.consumers import Consumer, consumer
 from django_outbox.contrib import prometheus
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages import Message
 from django_outbox.rabbitmq.consumer import read_consumer_options
 from tests.support.journeys import consume
 from tests.support.messages import received

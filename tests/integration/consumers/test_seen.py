@@ -4,8 +4,8 @@ import pytest
 from django.core.cache import caches
 from django.db import connections, transaction
 
+from django_outbox import Message
 from django_outbox.consumers import Consumer, Mode, Processed, process_once
-from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received

@@ -15,16 +15,13 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
-from django_outbox import enqueue
+from django_outbox import Event, Message, enqueue, enqueue_many
+from django_outbox.consumers import Consumer, process_once
 from django_outbox.consumers.delivery import process_batch
-from django_outbox.consumers.inbox import process_once
-from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib import opentelemetry as outbox_tracing
 from django_outbox.contrib.opentelemetry import LINKS_PER_SPAN, SENT_BY
 from django_outbox.contrib.opentelemetry.apps import OpenTelemetryConfig
-from django_outbox.messages import Message
 from django_outbox.observers import is_observed
-from django_outbox.producer import Event, enqueue_many
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received
 from tests.support.plants import plant

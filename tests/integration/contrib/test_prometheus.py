@@ -15,15 +15,15 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from prometheus_client import REGISTRY, CollectorRegistry
 
-from django_outbox import signals
+from django_outbox import Message, signals
+from django_outbox.consumers import Consumer
 from django_outbox.consumers.delivery import deliver, deliver_batch
-from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib import prometheus as outbox_metrics
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.contrib.prometheus.apps import PrometheusConfig
 from django_outbox.contrib.prometheus.metrics import metrics_server, topic_label
-from django_outbox.event_types.registry import event_type, forget_event_type
-from django_outbox.messages import Message
+from django_outbox.event_types import event_type
+from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.prune import prune
 from tests.conftest import EVERY_DATABASE

@@ -10,12 +10,11 @@ import sentry_sdk
 from sentry_sdk.envelope import Envelope
 from sentry_sdk.transport import Transport
 
+from django_outbox import Message
+from django_outbox.consumers import Consumer, process_once
 from django_outbox.consumers.delivery import process_batch
-from django_outbox.consumers.inbox import process_once
-from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib import sentry as outbox_sentry
 from django_outbox.contrib.sentry.apps import SentryConfig
-from django_outbox.messages import Message
 from django_outbox.observers import is_observed
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received

@@ -10,14 +10,11 @@ import pytest
 from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
 
-from django_outbox import enqueue
-from django_outbox.consumers.inbox import process_once
-from django_outbox.consumers.policy import Processed
+from django_outbox import Message, enqueue
+from django_outbox.consumers import Processed, once_outside, process_once
 from django_outbox.databases import Database
 from django_outbox.databases.errors import is_disconnect, is_transient
 from django_outbox.exceptions import EffectUndone, NotInTransaction
-from django_outbox.idempotency.calls import once_outside
-from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.operations.changes import discard, replay, requeue
 from django_outbox.operations.prune import prune

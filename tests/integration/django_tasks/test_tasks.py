@@ -15,9 +15,9 @@ from django.tasks import default_task_backend
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils import timezone
 
+from django_outbox import Message
 from django_outbox.consumers.registry import consumer_named, is_registered, isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, InvalidPayload, NoRoute
-from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.locmem import LocMemPublisher
 from django_outbox.testing import Outbox

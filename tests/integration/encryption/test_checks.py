@@ -31,6 +31,7 @@ from django_outbox.encryption import (
     EncryptedDateTimeField,
     EncryptedJSONField,
     EncryptedTextField,
+    parse_keyring,
 )
 from django_outbox.encryption import checks as models_checks
 from django_outbox.encryption.checks import (
@@ -40,7 +41,7 @@ from django_outbox.encryption.checks import (
     check_models,
     check_stored,
 )
-from django_outbox.encryption.keyrings import Keyring, parse_keyring
+from django_outbox.encryption.keyrings import Keyring
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, wrong_entry
 from tests.support.small_project import SmallProject

@@ -20,9 +20,9 @@ from django.db.models import IntegerField, Value
 from django.db.models.functions import Cast
 from django.views.debug import ExceptionReporter
 
-from django_outbox.encryption.conf import keyring
+from django_outbox.encryption import keyring, parse_keyring
 from django_outbox.encryption.debug import MaskingReporterFilter
-from django_outbox.encryption.keyrings import Keyring, parse_keyring
+from django_outbox.encryption.keyrings import Keyring
 from django_outbox.encryption.masking import MASK
 from tests.conftest import EVERY_DATABASE
 from tests.encryptionapp.models import Customer, Everything

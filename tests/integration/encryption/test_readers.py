@@ -14,9 +14,8 @@ import pytest
 from jwcrypto import jwe as jwcrypto_jwe
 from jwcrypto import jwk as jwcrypto_jwk
 
-from django_outbox.encryption import jwe
+from django_outbox.encryption import jwe, parse_keyring
 from django_outbox.encryption.exceptions import DecryptionFailed
-from django_outbox.encryption.keyrings import parse_keyring
 from tests.integration.encryption.conftest import entry
 from tests.support.node import npm_package
 

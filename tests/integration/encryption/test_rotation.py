@@ -13,8 +13,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError, ProgrammingError, connection, models
 from django.test.utils import isolate_apps
 
-from django_outbox.encryption import EncryptedTextField, fingerprints, rotation
-from django_outbox.encryption.conf import keyring
+from django_outbox.encryption import EncryptedTextField, fingerprints, keyring, rotation
 from django_outbox.encryption.crypto import seal
 from django_outbox.encryption.exceptions import KeyringError, StillInUse, UnknownKey, WrongKey
 from django_outbox.encryption.models import KeyFingerprint

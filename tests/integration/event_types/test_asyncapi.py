@@ -5,8 +5,9 @@ import jsonschema_rs
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_outbox.event_types import event_type
 from django_outbox.event_types.documents import asyncapi_document
-from django_outbox.event_types.registry import event_type, find_event_type, forget_event_type
+from django_outbox.event_types.registry import find_event_type, forget_event_type
 from tests.support.node import npm_package
 
 TOPIC = "asyncapi.registered"

@@ -12,8 +12,8 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.databases import database_for
+from django_outbox.encryption import keyring
 from django_outbox.encryption.checks import check_fingerprints
-from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.jwe import open_member, seal_member, wrap
 from django_outbox.encryption.keyrings import Key, Keyring

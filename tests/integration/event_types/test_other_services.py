@@ -16,8 +16,8 @@ from django.db import transaction
 
 from django_outbox import Message, enqueue
 from django_outbox.checks.settings import check_personal_members
-from django_outbox.consumers.inbox import failure_of, process_once
-from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers import Consumer, process_once
+from django_outbox.consumers.inbox import failure_of
 from django_outbox.encryption import reload_keyrings
 from django_outbox.encryption.checks import check_keyrings
 from django_outbox.encryption.exceptions import KeyringError, UnknownKey

@@ -9,8 +9,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_outbox import Message, enqueue
-from django_outbox.consumers.inbox import process_once
-from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers import Consumer, process_once
 from django_outbox.databases import database_for
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled, UnknownKey
 from django_outbox.event_types import event_type, upcasts

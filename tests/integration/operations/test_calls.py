@@ -9,8 +9,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.utils import timezone
 
+from django_outbox.consumers import once_outside
 from django_outbox.exceptions import OutcomeUnknown
-from django_outbox.idempotency.calls import once_outside
 from django_outbox.models import CallState, ExternalCall
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received

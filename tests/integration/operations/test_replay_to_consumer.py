@@ -11,7 +11,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox.amqp import from_amqp
-from django_outbox.consumers.registry import consumer, isolated_registry
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.replay_to_consumer import replay_to_consumer

@@ -16,10 +16,10 @@ from celery import Celery
 from kombu import Exchange, Queue
 
 from django_outbox.celery.format import ARGS_REPR, from_celery
-from django_outbox.celery.publisher import CeleryPublisher
 from django_outbox.conf import OutboxSettings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.celery import CeleryPublisher
 from tests.support import services
 from tests.support.publishing import by_message, make_message, make_messages, outcomes
 from tests.support.rabbitmq import Broker

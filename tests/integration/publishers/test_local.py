@@ -5,10 +5,10 @@ from collections.abc import Iterator
 import pytest
 from django.db import connections
 
+from django_outbox import Message
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RejectMessage
-from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.local import LocalPublisher
 from tests.conftest import EVERY_DATABASE

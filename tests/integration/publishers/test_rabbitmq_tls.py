@@ -3,7 +3,7 @@
 import pytest
 
 from django_outbox.publishers.base import Outcome
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
+from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 from tests.support.certificates import Authority
 from tests.support.publishing import make_messages, outcomes
 

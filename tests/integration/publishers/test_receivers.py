@@ -9,8 +9,9 @@ import pytest
 
 pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed")
 
+from django_outbox.consumers import consumer
 from django_outbox.consumers.dead_letters import SeveralStores
-from django_outbox.consumers.registry import consumer, isolated_registry
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
 from django_outbox.operations.dead_letters import dead_letters
 from django_outbox.operations.replay_to_consumer import destination_of

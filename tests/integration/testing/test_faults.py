@@ -9,7 +9,8 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_outbox import enqueue
-from django_outbox.consumers.registry import consumer, isolated_registry
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
 from tests.testapp.models import LedgerEntry

@@ -10,7 +10,8 @@ import pytest
 from django.db import transaction
 
 from django_outbox import Event, enqueue, enqueue_many
-from django_outbox.consumers.registry import consumer, isolated_registry
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type

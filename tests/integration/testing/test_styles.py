@@ -11,7 +11,8 @@ from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 
 from django_outbox import enqueue
-from django_outbox.consumers.registry import consumer, isolated_registry
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import NotInTransaction
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from django_outbox.amqp import BUCKETS
+from django_outbox.consumers import consumer
 from django_outbox.consumers.queues import Wait
-from django_outbox.consumers.registry import all_consumers, consumer, isolated_registry
+from django_outbox.consumers.registry import all_consumers, isolated_registry
 from django_outbox.rabbitmq.topology import (
     Binding,
     Exchange,

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox.consumers import Processed
 from django_outbox.consumers.policy import (
     MAX_REASON,
     Ack,
@@ -14,7 +15,6 @@ from django_outbox.consumers.policy import (
     Failure,
     GiveUp,
     Postpone,
-    Processed,
     RetryLater,
     combined,
     disposition_of,

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from django_outbox.encryption import parse_keyring
 from django_outbox.encryption.exceptions import (
     KeyDestroyed,
     KeyDisabled,
@@ -17,14 +18,7 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
     WrongKey,
 )
-from django_outbox.encryption.keyrings import (
-    Key,
-    Keyring,
-    KeyState,
-    entry_of,
-    parse_keyring,
-    weakness,
-)
+from django_outbox.encryption.keyrings import Key, Keyring, KeyState, entry_of, weakness
 from django_outbox.encryption.providers import FileKeys
 
 #: The same in every process: they are part of test ids.

@@ -6,15 +6,8 @@ import pickle
 
 import pytest
 
-from django_outbox.encryption.masking import (
-    MASK,
-    StoredValue,
-    Undecryptable,
-    carries_stored,
-    mask,
-    masked,
-    stored_values,
-)
+from django_outbox.encryption import Undecryptable, mask, masked, stored_values
+from django_outbox.encryption.masking import MASK, StoredValue, carries_stored
 
 
 @pytest.mark.parametrize("value", ["", "a", "x" * 10_000, 0, False, [], b"x"])

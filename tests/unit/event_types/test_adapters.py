@@ -21,13 +21,9 @@ from django.utils.functional import lazystr
 from django.utils.safestring import mark_safe
 from typing_extensions import TypedDict
 
+from django_outbox.event_types import InvalidEventType, event_type
 from django_outbox.event_types.adapters import plain_payload
-from django_outbox.event_types.registry import (
-    InvalidEventType,
-    event_type,
-    find_event_type,
-    forget_event_type,
-)
+from django_outbox.event_types.registry import find_event_type, forget_event_type
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.validation import json_text
 

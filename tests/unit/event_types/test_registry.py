@@ -5,18 +5,16 @@ import msgspec
 import pydantic
 import pytest
 
+from django_outbox.event_types import InvalidEventType, event_type, upcasts
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import (
-    InvalidEventType,
     NoUpcaster,
     all_event_types,
-    event_type,
     find_event_type,
     forget_event_type,
     forget_upcaster,
     latest_version,
     upcast,
-    upcasts,
 )
 from django_outbox.event_types.sensitive_fields import Mark
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import io
 import uuid
 
-from django_outbox.messages import Message
+from django_outbox import Message
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.console import ConsolePublisher
 

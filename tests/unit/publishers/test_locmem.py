@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from django_outbox.messages import Message
+from django_outbox import Message
 from django_outbox.publishers import locmem
 from django_outbox.publishers.base import Outcome
 

@@ -3,8 +3,8 @@ from uuid import uuid4
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox import Message
 from django_outbox.batches import Claimed
-from django_outbox.messages import Message
 from django_outbox.relay.policy import ordering_key, rounds
 from django_outbox.routing import Ordering
 

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox import Message
 from django_outbox.amqp import (
     BUCKETS,
     HEADERS_BYTES,
@@ -24,7 +25,6 @@ from django_outbox.amqp import (
 )
 from django_outbox.conf import settings_problems
 from django_outbox.exceptions import MalformedMessage, UnsendableMessage
-from django_outbox.messages import Message
 from django_outbox.rabbitmq.frames import encoded_properties
 from django_outbox.validation import headers_of
 from tests.support.strategies import HEADER_VALUES, messages

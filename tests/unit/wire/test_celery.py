@@ -12,9 +12,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from kombu.utils.json import loads as kombu_loads
 
+from django_outbox import Message
 from django_outbox.celery.format import ARGS_REPR, from_celery, to_celery
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.messages import Message
 from tests.support.strategies import messages, nested
 
 TASK = "ledger.book"

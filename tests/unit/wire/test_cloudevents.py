@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox import Message
 from django_outbox.cloudevents import (
     ATTRIBUTES,
     PREFIXES,
@@ -20,7 +21,6 @@ from django_outbox.cloudevents import (
     structured_text,
 )
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.messages import Message
 from tests.support.strategies import INTEGERS, messages, nested
 
 ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")

@@ -4,10 +4,10 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import given
 
+from django_outbox import Message
 from django_outbox.cloudevents import message_from, split_headers
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.kafka.records import KafkaRecord, from_kafka, properties_of, to_kafka
-from django_outbox.messages import Message
 from tests.support.messages import received
 from tests.support.strategies import messages
 
