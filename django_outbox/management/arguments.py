@@ -15,6 +15,7 @@ from uuid import UUID
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError
+from django.db.models import Q
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
@@ -250,7 +251,7 @@ class ActionCommand(BaseCommand):
             ProgressLine(self.stderr, options["verbosity"]) as progress,
         ):
             search = selection.search(
-                self.action.takes_from(selection),
+                self.takes(selection, options),
                 is_tried=self.action.is_for_tried,
                 on_progress=progress.looked_through,
             )
@@ -270,6 +271,10 @@ class ActionCommand(BaseCommand):
                 " Run this again in a moment.",
                 returncode=LEFT_ALONE,
             )
+
+    def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
+        """The condition for the selected messages that are changed, or counted by a dry run."""
+        return self.action.takes_from(selection)
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         """Apply the action to the messages that the search finds."""

@@ -7,11 +7,14 @@ from collections import Counter
 from typing import Any
 
 from django.core.management.base import CommandError
+from django.db.models import Q
 
 from django_outbox.management.arguments import ActionCommand, MessageGroup
 from django_outbox.operations.changes import REPLAY, Changed, Progress
 from django_outbox.operations.replay_to_consumer import destination_of, replay_to_consumer
 from django_outbox.operations.search import Search
+from django_outbox.operations.selection import Selection
+from django_outbox.routing import EVENT_KINDS
 
 
 class Command(ActionCommand):
@@ -43,6 +46,11 @@ class Command(ActionCommand):
         if options["queue"] and not options["new_consumer"]:
             raise CommandError("--queue goes with --new-consumer NAME.")
         super().handle(*args, **options)
+
+    def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
+        takes = super().takes(selection, options)
+        # The call of a task is sent to no consumer, even where a filter names it.
+        return takes & Q(kind__in=EVENT_KINDS) if options["new_consumer"] else takes
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         name, queue = options["new_consumer"], options["queue"]

@@ -19,6 +19,7 @@ from django_outbox.operations.replay_to_consumer import replay_to_consumer
 from django_outbox.operations.selection import every_message
 from django_outbox.rabbitmq.subscription import Subscription
 from django_outbox.rabbitmq.topology import declare, read_topology
+from django_outbox.routing import Kind
 from tests.conftest import EVERY_DATABASE
 from tests.support.plants import Plant, plant
 from tests.support.stored import in_flight, stored
@@ -101,6 +102,22 @@ def test_a_dry_run_promises_what_the_replay_then_sends(database, plant, outbox_s
     assert plant.broker.count(plant.queue) == 0
     assert replay() == ("Replayed 2 messages (published).", others)
     received(plant, 2)
+
+
+def test_a_dry_run_promises_no_call_of_a_task_to_a_consumer(
+    database, plant, outbox_settings, capsys
+):
+    outbox_settings(**plant.outbox)
+    declare_consumer("ledger", "#")
+    call = {"topic": "celery-task.charge", "kind": Kind.CELERY_TASK.value}
+    stored(Status.PUBLISHED, correlation_id="c-1", **call)
+    stored(Status.PUBLISHED, correlation_id="c-1")
+    options = ["--correlation-id", "c-1", "--new-consumer", "ledger", "--queue", plant.queue]
+    call_command("outbox_replay", *options, "--dry-run")
+    assert capsys.readouterr().out.startswith("Would replay 1 message ")
+    call_command("outbox_replay", *options)
+    assert capsys.readouterr().out.startswith("Replayed 1 message ")
+    received(plant, 1)
 
 
 def test_no_other_queue_of_the_exchange_gets_any(database, plant, outbox_settings, rabbitmq):
