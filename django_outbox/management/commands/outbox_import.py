@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import import_string
 
+from django_outbox.databases import outbox_alias
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ProgressLine,
@@ -40,7 +41,7 @@ class Command(BaseCommand):
         with outbox_errors_in_words(), ProgressLine(self.stderr, options["verbosity"]) as progress:
             done = import_rows(rows, event_of, progress)
         self.stdout.write(f"Imported {done:,} rows of {rows.model._meta.label}.")
-        if left := rows.count():
+        if left := rows.using(outbox_alias()).count():
             raise CommandError(
                 f"{left:,} are locked by another process, perhaps by the relay that sends them, and left alone."
                 " Run this again in a moment.",

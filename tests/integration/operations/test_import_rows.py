@@ -96,6 +96,22 @@ def test_rows_of_another_database_are_refused(database, settings):
         import_rows(waiting(), event, str)
 
 
+class ReadsFromReplica:
+    def db_for_read(self, model, **hints):
+        return "sqlite"
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_rows_that_a_replica_still_has_are_not_reported_as_left(database, settings, capsys):
+    add(1)
+    with transaction.atomic(using="sqlite"):
+        LedgerEntry.objects.using("sqlite").create(account="waits", reference="A-1")
+        settings.DATABASE_ROUTERS = [f"{__name__}.ReadsFromReplica"]
+        call_command("outbox_import", f"{__name__}.waiting", f"{__name__}.event")
+        transaction.set_rollback(True, using="sqlite")
+    assert "Imported 1 rows" in capsys.readouterr().out
+
+
 def test_a_function_that_is_not_there_is_named(database):
     with pytest.raises(CommandError, match=r"'shop\.moving' cannot be imported"):
         call_command("outbox_import", "shop.moving", f"{__name__}.event")
