@@ -10,10 +10,10 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.idempotency.calls import idempotency_key, resolve, unresolved_calls
 from django_outbox.management.arguments import add_message_ids, database_errors_in_words
-from django_outbox.models import ExternalCall
+from django_outbox.models import ExternalCallQuerySet
 from django_outbox.times import shown
 
-#: Calls that are listed.
+#: Calls of each database that are listed, the oldest first.
 _LISTED = 100
 
 
@@ -63,7 +63,7 @@ class Command(BaseCommand):
         if options["outcome"] is not None and not took_effect:
             raise CommandError("--outcome goes with --took-effect.")
         if not took_effect and not options["no_effect"]:
-            self._list([call for calls in found for call in calls.order_by("updated_at")[:_LISTED]])
+            self._list(found)
             return
         if not options["message_ids"] and not options["consumer"]:
             raise CommandError("Which calls? Choose them by --id or --consumer.")
@@ -82,7 +82,8 @@ class Command(BaseCommand):
             f"Resolved: {number:,}. Replay the messages, and their consumers go on from there."
         )
 
-    def _list(self, calls: list[ExternalCall]) -> None:
+    def _list(self, found: list[ExternalCallQuerySet]) -> None:
+        calls = [call for each in found for call in each.order_by("updated_at")[:_LISTED]]
         for call in calls:
             self.stdout.write(
                 f"{call.message_id}  {call.consumer} {call.name}".rstrip()
@@ -91,6 +92,8 @@ class Command(BaseCommand):
             )
         if not calls:
             self.stdout.write("Every call to another system has a known outcome.")
+        elif (more := sum(each.count() for each in found) - len(calls)) > 0:
+            self.stdout.write(f"And {more:,} more, which are newer: choose by --consumer or --id.")
 
 
 def _json(text: str) -> Any:

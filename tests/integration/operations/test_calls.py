@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from io import StringIO
+from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -62,6 +63,15 @@ def test_what_is_open_is_listed_with_the_key_to_ask_the_other_system_for(message
     run("--id", str(message.id), "--took-effect")
     assert run() == "Every call to another system has a known outcome.\n"
     assert once_outside(message, time_out) is None
+
+
+def test_a_list_that_is_cut_says_how_many_calls_it_leaves_out(database):
+    for _ in range(103):
+        ExternalCall.objects.create(consumer="pay", message_id=uuid4(), state=CallState.UNKNOWN)
+    said = run()
+    assert said.count("Idempotency-Key") == 100
+    assert said.splitlines()[-1].startswith("And 3 more")
+    assert "more" not in run("--id", str(ExternalCall.objects.latest("pk").message_id))
 
 
 def test_only_what_nobody_knows_can_be_resolved(message):
