@@ -173,7 +173,8 @@ def resolve_page(
     if chosen is None:
         rows = cast("ExternalCallQuerySet", admin.get_queryset(request))
         chosen = rows.filter(pk__in=chosen_ids(request.POST))
-    calls = list(chosen.unresolved().order_by("pk")[:MOST])
+    found = list(chosen.unresolved().order_by("pk")[: MOST + 1])
+    calls = found[:MOST]
     if not calls:
         words = gettext("No call was chosen whose outcome is unknown.")
         admin.message_user(request, words, messages.WARNING)
@@ -184,12 +185,13 @@ def resolve_page(
     if not form.is_valid():
         keys = [(call, idempotency_key(call.message_id, call.name)) for call in calls]
         context = {"title": gettext("What became of it?"), "calls": keys, "form": form}
-        return admin.respond(request, "resolve.html", context)
+        return admin.respond(request, "resolve.html", context | {"has_rest": len(found) > MOST})
     took_effect = form.cleaned_data["effect"] == "yes"
     reason, outcome = form.cleaned_data["reason"], form.cleaned_data.get("outcome")
     what = gettext("It took effect") if took_effect else gettext("It had no effect")
     audit_rows(request, calls, what, reason)
-    number = resolve(chosen, took_effect=took_effect, outcome=outcome, reason=reason)
+    logged = chosen.filter(pk__in=[call.pk for call in calls])
+    number = resolve(logged, took_effect=took_effect, outcome=outcome, reason=reason)
     words = ngettext(
         "%d call resolved. Now replay its message: the consumer goes on from there.",
         "%d calls resolved. Now replay their messages: the consumers go on from there.",

@@ -62,6 +62,19 @@ def test_several_calls_had_no_effect(browse):
     assert LogEntry.objects.count() == 3
 
 
+def test_of_more_calls_than_a_page_takes_only_the_shown_and_logged_ones_are_resolved(
+    browse, monkeypatch
+):
+    monkeypatch.setattr("django_outbox.admin.calls.MOST", 2)
+    form = {"_selected_action": [unknown().pk for _ in range(3)]}
+    client = browse("view_externalcall", "resolve_externalcall")
+    assert "These are the first 2" in client.post(RESOLVE, form).content.decode()
+    client.post(RESOLVE, {**form, **ANSWER})
+    assert states() == [CallState.SUCCEEDED] * 2 + [CallState.UNKNOWN]
+    assert LogEntry.objects.count() == 2
+    assert "These are the first" not in client.post(RESOLVE, form).content.decode()
+
+
 def test_it_takes_a_permission_a_post_an_answer_and_a_reason(browse):
     call = unknown()
     form = {"_selected_action": [call.pk], **ANSWER}
