@@ -42,7 +42,8 @@ OUTBOX: dict[str, Any] = {
 OUTBOX_ALIAS, SITE = "default", "admin"
 
 if PROJECT == "naive times":
-    USE_TZ, TIME_ZONE = False, "America/New_York"
+    # Without summer time: the tour types times near now, and one that comes twice is refused.
+    USE_TZ, TIME_ZONE = False, "America/Bogota"
 elif PROJECT == "naive times in UTC":
     USE_TZ, TIME_ZONE = False, "UTC"
 elif PROJECT == "another time zone":

@@ -15,7 +15,7 @@ import traceback
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +39,7 @@ from django.urls import reverse  # noqa: E402
 from django.utils import timezone  # noqa: E402
 from prometheus_client import REGISTRY  # noqa: E402
 
-from django_outbox import enqueue  # noqa: E402
+from django_outbox import Event, enqueue  # noqa: E402
 from django_outbox.databases.clock import DatabaseNow  # noqa: E402
 from django_outbox.models import (  # noqa: E402
     AggregateCursor,
@@ -52,6 +52,7 @@ from django_outbox.models import (  # noqa: E402
     StoredResponse,
 )
 from tests.projects.settings import database  # noqa: E402
+from tests.testapp.models import LedgerEntry  # noqa: E402
 
 ALIAS: str = settings.OUTBOX_ALIAS
 HOUR = timedelta(hours=1)
@@ -139,6 +140,7 @@ def tour_the_commands() -> None:
     expect(r" 3  ready", said)
     expect(r"oldest due    1 h( \d+ min)? ago", said)
     stats = json.loads(run("outbox_stats", "--json"))
+    equal(abs(datetime.fromisoformat(stats["taken_at"]) - datetime.now(UTC)) < HOUR, True)
     equal(stats["counts"]["discarded"]["number"], 1)
     equal(round(stats["oldest_due_seconds"] / 3_600, 1), 1.0)
     expect("longer than 5 min", run("outbox_stats", "--max-age", "5m"))
@@ -147,6 +149,7 @@ def tour_the_commands() -> None:
     stored(Status.PUBLISHED, timedelta(days=29))
     expect("Due: 1 published, 0 discarded", run("outbox_prune", "--dry-run"))
     expect("Deleted: 1 published, 0 discarded", run("outbox_prune"))
+    tour_import_and_calls()
     expect("OUTBOX|exchange", run("outbox_topology", "--dry-run"))
     expect('"asyncapi": "3', run("outbox_asyncapi"))
     with tempfile.TemporaryDirectory() as folder:
@@ -155,6 +158,24 @@ def tour_the_commands() -> None:
         expect("No breaking change", run("outbox_schema", "check", "--snapshot", path))
     checked = run("check", "--deploy", "--database", ALIAS)
     equal(re.findall(r"\(django_outbox.E.*", checked), [])
+
+
+def legacy_rows() -> Any:
+    return LedgerEntry.objects.all()
+
+
+def legacy_event(entry: LedgerEntry) -> Event:
+    return Event("invoice.issued", {"amount": entry.amount})
+
+
+def tour_import_and_calls() -> None:
+    LedgerEntry.objects.create(account="waits", reference="A-1")
+    said = run("outbox_import", "__main__.legacy_rows", "__main__.legacy_event")
+    equal(said, "Imported 1 rows of testapp.LedgerEntry.\n")
+    call = {"consumer": "mail", "message_id": uuid.uuid4(), "state": CallState.UNKNOWN}
+    ExternalCall.objects.using(ALIAS).create(**call)
+    expect(f"{call['message_id']}  mail", run("outbox_calls"))
+    expect("Resolved: 1", run("outbox_calls", "--consumer", "mail", "--no-effect"))
 
 
 def fill_every_table() -> None:
@@ -264,10 +285,17 @@ def tour_the_admin(client: Client) -> None:
         equal(row is None, False)
         if row is not None:
             expect(shown, page(row[1]))
+    call = ExternalCall.objects.using(ALIAS).create(
+        consumer="mail", message_id=uuid.uuid4(), state=CallState.UNKNOWN
+    )
+    answer = {"_selected_action": str(call.pk), "confirmed": "1", "effect": "no", "reason": "asked"}
+    page(address("django_outbox_externalcall_resolve"), **answer)
+    equal(ExternalCall.objects.using(ALIAS).get(pk=call.pk).state, CallState.FAILED)
     page(address("django_outbox_encryption_keyfingerprint_changelist"))
 
 
 def tour_the_probes(client: Client) -> None:
+    RelayProcess.objects.using(ALIAS).update(seen_at=DatabaseNow())  # however long the pages took
     health = client.get("/health/").json()
     codes = {trouble["code"] for trouble in health["troubles"]}
     equal(codes & {"database", "no_relay"}, set())
