@@ -35,6 +35,16 @@ __all__ = ["database", "partitioned"]
 
 TABLE = "django_outbox_outboxmessage"
 MONTHS = {"published": timedelta(days=30), "discarded": None, "dead": None, "processed": None}
+#: Later than any row that a test writes.
+TOMORROW = datetime.now(UTC) + timedelta(days=1)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def one_month_throughout():
+    """A month may end between the migration and a test: partitions go by a clock that stands still."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(partitioning, "read_clock", lambda alias: TOMORROW)
+        yield
 
 
 @pytest.fixture
@@ -51,7 +61,7 @@ def months(database):
 
 def make_past(months, back):
     """A month of long ago, cut out of what there was earlier, which has to be empty for it."""
-    month = month_of(read_clock("default"))
+    month = month_of(TOMORROW)
     for _ in range(back):
         month = month_of(month - timedelta(days=1))
     name = f"{TABLE}_p{month:%Y_%m}"
@@ -61,7 +71,7 @@ def make_past(months, back):
         months.make_leaf(cursor, name, like=earlier)
         bounds = f"FROM ('{month}') TO ('{next_month(month)}')"
         cursor.execute(f"ALTER TABLE {TABLE} ATTACH PARTITION {name} FOR VALUES {bounds}")
-        upper = next_month(month_of(read_clock("default")))
+        upper = next_month(month_of(TOMORROW))
         cursor.execute(
             f"ALTER TABLE {TABLE} ATTACH PARTITION {earlier}"
             f" FOR VALUES FROM ('{next_month(month)}') TO ('{upper}')"
@@ -150,7 +160,7 @@ def test_another_role_that_migrates_does_not_take_the_table_from_its_owner(datab
 
 
 def test_there_is_a_partition_for_this_month_and_those_ahead(months):
-    now = month_of(read_clock("default"))
+    now = month_of(TOMORROW)
     ends = [each.ends for each in months.all()]
     expected = [now := next_month(now) for _ in range(AHEAD + 1)]
     assert ends == [*expected, None]
@@ -184,7 +194,7 @@ def test_a_sleeping_relay_is_woken(database, outbox_settings, monkeypatch):
 
 
 def test_a_message_id_is_unique_within_its_month_only(months):
-    _, moment = make_past(months, 1)
+    _, moment = make_past(months, 2)
     row = old(moment)
     with transaction.atomic():
         enqueue("invoice.issued", {}, message_id=row.message_id)
@@ -194,7 +204,7 @@ def test_a_message_id_is_unique_within_its_month_only(months):
 
 
 def test_months_are_made_ahead_and_take_what_fell_into_the_default_one(months):
-    month = month_of(read_clock("default"))
+    month = month_of(TOMORROW)
     for _ in range(AHEAD + 1):
         month = next_month(month)
     beyond = old(month + timedelta(days=1), Status.PENDING)
@@ -214,7 +224,7 @@ def test_what_is_written_into_the_default_one_while_its_month_is_made_moves_too(
     months, monkeypatch
 ):
     monkeypatch.setattr(partitioning, "LOCK_TIMEOUT", "60s")
-    month = month_of(read_clock("default"))
+    month = month_of(TOMORROW)
     for _ in range(AHEAD + 1):
         month = next_month(month)
 

@@ -125,9 +125,10 @@ def test_groups_are_estimates_where_more_fail_than_are_looked_at_listed_or_not(
 
 @everywhere
 def test_the_rate_is_that_of_the_last_minute(database):
-    for seconds in (1, 2, 3, 70):
-        stored(Status.PUBLISHED, published_at=timezone.now() - timedelta(seconds=seconds))
-    assert collect_stats().published_per_minute == 3
+    now = timezone.now()
+    for seconds in (1, 2, 59, 61):
+        stored(Status.PUBLISHED, published_at=now - timedelta(seconds=seconds))
+    assert stats.throughput(OutboxMessage.objects.all(), now)[0] == 3
 
 
 @everywhere
