@@ -67,7 +67,7 @@ class Dialect:
     id_in_list: str = ""
     """Whether the id is in a JSON list, the only parameter."""
     failed: str = ""
-    """A SELECT of the fields of ``FailedRow`` and ``token``. Parameters: the lease token, a JSON list of rows."""
+    """A SELECT of the fields of ``FailedAttempt`` and ``token``. Parameters: the lease token, a JSON list of rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,7 +346,7 @@ PUBLISHED = "status = 'published', published_at = {now}"
 RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
 EXPIRED_REASON = "it expired before it was sent"
 EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"
-#: Beside ``FailedRow``, whose fields are columns here. An unroutable message gets its attempt back, but for the
+#: Beside ``FailedAttempt``, whose fields are columns here. An unroutable message gets its attempt back, but for the
 #: first: by it the row holds its place in its aggregate. A time from before a requeue, which sets attempts to
 #: 0, is written over. In this order: MySQL may read what it has just set.
 FAILED = """
@@ -380,7 +380,7 @@ RETURNING id
 """
 
 
-class FailedRow(NamedTuple):
+class FailedAttempt(NamedTuple):
     """A message whose attempt failed, as a settle writes it."""
 
     row_id: int
@@ -398,7 +398,7 @@ class Settled:
     published: list[int] = field(default_factory=list)
     released: list[int] = field(default_factory=list)
     expired: list[int] = field(default_factory=list)
-    failed: list[FailedRow] = field(default_factory=list)
+    failed: list[FailedAttempt] = field(default_factory=list)
 
     @classmethod
     def of(cls, settlements: Mapping[int, Settlement]) -> Settled:
@@ -414,10 +414,10 @@ class Settled:
                     settled.expired.append(row_id)
                 case Retry(delay, reason, _, is_charged):
                     seconds = max(delay.total_seconds(), 0.0)
-                    failed = FailedRow(row_id, seconds, _storable(reason), int(is_charged))
+                    failed = FailedAttempt(row_id, seconds, _storable(reason), int(is_charged))
                     settled.failed.append(failed)
                 case Dead(reason):
-                    settled.failed.append(FailedRow(row_id, None, _storable(reason), 1))
+                    settled.failed.append(FailedAttempt(row_id, None, _storable(reason), 1))
                 case _ as never:
                     assert_never(never)
         return settled

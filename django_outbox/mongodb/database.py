@@ -48,7 +48,7 @@ from django_outbox.databases.claims import (
     EVERYTHING,
     EXPIRED_REASON,
     Dialect,
-    FailedRow,
+    FailedAttempt,
     Fragment,
     Lease,
     Settled,
@@ -576,7 +576,7 @@ _RELEASED = [{"$set": {"attempts": {"$max": [0, {"$subtract": ["$attempts", 1]}]
 _EXPIRED = [{"$set": {"status": "discarded", "last_error": EXPIRED_REASON, **_LEASE_ENDS}}]
 
 
-def _failed(message: FailedRow) -> list[dict[str, Any]]:
+def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
     """As ``FAILED`` in databases/claims.py."""
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
     if message.delay is None:

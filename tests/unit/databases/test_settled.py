@@ -3,7 +3,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from django_outbox.batches import Dead, Published, Released, Retry
-from django_outbox.databases.claims import LAST_ERROR_LENGTH, FailedRow, Lease, Settled
+from django_outbox.databases.claims import LAST_ERROR_LENGTH, FailedAttempt, Lease, Settled
 
 
 def test_settlements_are_sorted_by_their_statement_and_by_row() -> None:
@@ -21,9 +21,9 @@ def test_settlements_are_sorted_by_their_statement_and_by_row() -> None:
         published=[4, 9],
         released=[1],
         failed=[
-            FailedRow(3, 1.5, "nack", is_charged=1),
-            FailedRow(5, 30.0, "no queue", is_charged=0),
-            FailedRow(7, None, "unroutable", is_charged=1),
+            FailedAttempt(3, 1.5, "nack", is_charged=1),
+            FailedAttempt(5, 30.0, "no queue", is_charged=0),
+            FailedAttempt(7, None, "unroutable", is_charged=1),
         ],
     )
 
