@@ -17,6 +17,7 @@ from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
 from tests.conftest import EVERY_DATABASE
+from tests.support.services import session_name
 
 RUNNING = {"deploy": True, "databases": ["default"]}
 
@@ -225,15 +226,16 @@ def test_a_session_that_holds_nothing_back_is_not_reported(database, only, outbo
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_tables_that_may_not_be_read_are_said_so_and_no_error(database, only):
     connection = connections["default"]
+    role = session_name("reads_nothing")
     try:
         with connection.cursor() as cursor:
-            cursor.execute("CREATE ROLE reads_nothing")
-            cursor.execute("SET ROLE reads_nothing")
+            cursor.execute(f"CREATE ROLE {role}")
+            cursor.execute(f"SET ROLE {role}")
         (message,) = only("W028", **RUNNING)
     finally:
         with connection.cursor() as cursor:
             cursor.execute("RESET ROLE")
-            cursor.execute("DROP ROLE reads_nothing")
+            cursor.execute(f"DROP ROLE {role}")
     assert message.id == "django_outbox.W028"
 
 

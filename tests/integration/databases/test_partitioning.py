@@ -28,6 +28,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.partitioned import database, migrate, partitioned
+from tests.support.services import session_name
 from tests.support.stored import stored
 from tests.support.threads import Worker, wait_for, wait_until
 
@@ -99,7 +100,7 @@ def indexes(table):
 
 
 def test_rows_ids_indexes_settings_and_rights_survive_there_and_back(database):
-    role = "outbox_reader"
+    role = session_name("outbox_reader")
     with connection.cursor() as cursor:
         cursor.execute(f"DROP ROLE IF EXISTS {role}")
         cursor.execute(f"CREATE ROLE {role}")
@@ -142,20 +143,21 @@ def test_another_role_that_migrates_does_not_take_the_table_from_its_owner(datab
         f" WHERE relkind IN ('r', 'p', 'S') AND relname LIKE '{TABLE}%%'"
     )
     migrate(back=True)
+    shop = session_name("Shop")
     [(migrating,)] = ask("SELECT current_user")
     with connection.cursor() as cursor:
-        cursor.execute('DROP ROLE IF EXISTS "Shop"')
-        cursor.execute('CREATE ROLE "Shop"')
-        cursor.execute(f'ALTER TABLE {TABLE} OWNER TO "Shop"')
+        cursor.execute(f'DROP ROLE IF EXISTS "{shop}"')
+        cursor.execute(f'CREATE ROLE "{shop}"')
+        cursor.execute(f'ALTER TABLE {TABLE} OWNER TO "{shop}"')
     try:
         migrate()
-        assert ask(owners) == [("Shop",)]
+        assert ask(owners) == [(shop,)]
         migrate(back=True)
-        assert ask(owners) == [("Shop",)]
+        assert ask(owners) == [(shop,)]
     finally:
         with connection.cursor() as cursor:
-            cursor.execute(f'REASSIGN OWNED BY "Shop" TO "{migrating}"')
-            cursor.execute('DROP ROLE "Shop"')
+            cursor.execute(f'REASSIGN OWNED BY "{shop}" TO "{migrating}"')
+            cursor.execute(f'DROP ROLE "{shop}"')
         migrate()
 
 
