@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Protocol
 from django.core.serializers.json import DjangoJSONEncoder
 
 from django_outbox.event_types.schemas import Schema, escape_step
-from django_outbox.event_types.sensitive_fields import Mark, mark_meant_by
+from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields, mark_meant_by
 
 #: Put into the schema of a pydantic secret, and taken out again.
 _MARKER = "x-django-outbox-secret"
@@ -454,15 +454,75 @@ def _lost_values(node: dict[str, Any], *, is_name: bool) -> Iterator[Any]:
 
 def _refuse_lost_marks(definition: type[Any], library: _Library) -> None:
     for member, annotation in _annotations(definition, "", set()):
+        if any(is_on and carrier != library.name for carrier, is_on in _marks_in([annotation])):
+            raise ValueError(
+                f"the mark of {member} does not reach the schema, which {library.name} makes."
+                f" Write it as {library.how_to_mark}."
+            )
+    if library.name == "pydantic":
+        _refuse_replaced_marks(definition, set())
+
+
+def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -> None:
+    """Raise ``ValueError`` for a member that is marked in the class, and not in the ``schema`` that it holds."""
+    with suppress(NameError):  # Beside a schema, the annotations need not be resolvable.
+        for member in _unmarked_members(definition, fields):
+            raise ValueError(
+                f"the mark of {member} is not in the class's 'schema'. Write it there."
+            )
+
+
+def _refuse_replaced_marks(kind: type[Any], seen: set[Any]) -> None:
+    """Pydantic drops the marks within a type whose schema a serializer or an annotation replaces."""
+    seen.add(kind)
+    if not (marked := _marked_members(kind)):
+        return
+    try:
+        schema = _type_adapter(kind).json_schema(by_alias=False, mode="serialization")
+        fields = SensitiveFields(schema)
+    except Exception:
+        return  # Marked as a whole, or without a schema by itself: the payload's schema decides.
+    for member in _unmarked_members(kind, fields):
+        raise ValueError(
+            f"the mark of {member} does not reach the schema: a serializer, WithJsonSchema or SkipJsonSchema"
+            f" replaces its type. Mark the member that is written, as {_Pydantic.how_to_mark}; with False"
+            " where nothing personal is written of it."
+        )
+    for name, declared in marked.items():
+        if not fields.protect(f"/{name}"):
+            for part in _parts(declared, set()):
+                if isinstance(part, type) and part not in seen:
+                    _refuse_replaced_marks(part, seen)
+
+
+def _unmarked_members(kind: type[Any], fields: SensitiveFields) -> list[str]:
+    """The members that have a mark in the class, and none in its schema."""
+    in_schema = fields.marked_steps()
+    if in_schema - {name for name, _, _ in _members(kind)}:
+        return []  # Marked members are written under other names, or by position.
+    return [f"{kind.__name__}.{name}" for name in _marked_members(kind) if name not in in_schema]
+
+
+def _marked_members(kind: type[Any]) -> dict[str, Any]:
+    """The types of the members that are written and have a mark: of their own, or else within their type."""
+    found = {}
+    for name, declared, extras in _members(kind):
+        own = [*extras, *getattr(declared, "__metadata__", ())]
+        within = [annotation for _, annotation in _annotations(declared, "", set())]
+        is_excluded = any(getattr(annotation, "exclude", None) is True for annotation in own)
+        marks = [*_marks_in(own)] or [*_marks_in(within)]
+        if not is_excluded and any(is_on for _, is_on in marks):
+            found[name] = declared
+    return found
+
+
+def _marks_in(annotations: Iterable[Any]) -> Iterator[tuple[str, bool]]:
+    """For each mark: the library that carries it into a schema, and whether it is anything but False."""
+    for annotation in annotations:
         for carrier, keywords in _keywords_of(annotation):
-            if carrier != library.name and any(
-                value is not False and mark_meant_by(str(key), value)
-                for key, value in keywords.items()
-            ):
-                raise ValueError(
-                    f"the mark of {member} does not reach the schema, which {library.name} makes."
-                    f" Write it as {library.how_to_mark}."
-                )
+            for key, value in keywords.items():
+                if mark_meant_by(str(key), value):
+                    yield carrier, value is not False
 
 
 def _keywords_of(annotation: Any) -> Iterator[tuple[str, Mapping[Any, Any]]]:
@@ -496,21 +556,36 @@ _CARRIERS = {
 
 def _annotations(kind: Any, member: str, seen: set[Any]) -> Iterator[tuple[str, Any]]:
     """Everything that is annotated to a type or within it, with the name of its member."""
-    kind = getattr(kind, "__value__", kind)  # type X = …
-    if typing.get_origin(kind) is ClassVar:
+    for part in _parts(kind, set()):
+        if not isinstance(part, type):
+            yield member, part
+        elif part not in seen:
+            seen.add(part)
+            yield member or part.__name__, getattr(part, "__pydantic_config__", None)
+            for name, declared, extras in _members(part):
+                where = f"{part.__name__}.{name}"
+                yield from ((where, extra) for extra in extras)
+                yield from _annotations(declared, where, seen)
+
+
+def _parts(kind: Any, aliases: set[int]) -> Iterator[Any]:
+    """The classes and annotations that a type is written with."""
+    origin = typing.get_origin(kind)
+    inner = [origin, *typing.get_args(kind)] if origin is not None else []
+    if origin is ClassVar or origin is typing.Literal:
         return
-    if isinstance(kind, type) and kind not in seen:
-        seen.add(kind)
-        for name, declared, extras in _members(kind):
-            where = f"{kind.__name__}.{name}"
-            yield from ((where, extra) for extra in extras)
-            yield from _annotations(declared, where, seen)
-    yield from ((member, annotation) for annotation in getattr(kind, "__metadata__", ()))
-    if (origin := typing.get_origin(kind)) is not typing.Literal:
-        inner = [kind.__origin__] if hasattr(kind, "__metadata__") else typing.get_args(kind)
-        for below in (origin, *inner):
-            if below is not None:
-                yield from _annotations(below, member, seen)
+    if origin is typing.Annotated:
+        yield from kind.__metadata__
+        inner = [kind.__origin__]
+    elif isinstance(kind, type):
+        yield kind
+    elif origin is None and id(kind) not in aliases:  # type X = …, which may mention X, and NewType
+        aliases.add(id(kind))
+        inner = [
+            getattr(kind, name) for name in ("__value__", "__supertype__") if hasattr(kind, name)
+        ]
+    for below in inner:
+        yield from _parts(below, aliases)
 
 
 #: Attributes that identify a TypedDict (also of typing_extensions), a NamedTuple and an attrs class.
@@ -523,13 +598,17 @@ def _members(kind: type[Any]) -> Iterator[tuple[str, Any, Iterable[Any]]]:
     if fields is not None:
         for name, field in fields.items():
             yield name, field.annotation, [field, *field.metadata]
+        for name, field in getattr(kind, "__pydantic_computed_fields__", {}).items():
+            yield name, field.return_type, [field]
     elif dataclasses.is_dataclass(kind):
         declared = _hints(kind)
         for each in dataclasses.fields(kind):
             default = [each.default] if hasattr(each.default, "json_schema_extra") else []
             yield each.name, declared[each.name], [*default, each.metadata]
     elif _is_msgspec(kind) or any(hasattr(kind, trait) for trait in _TRAITS):
-        yield from ((name, declared, ()) for name, declared in _hints(kind).items())
+        metadata = {each.name: each.metadata for each in getattr(kind, "__attrs_attrs__", ())}
+        for name, declared in _hints(kind).items():
+            yield name, declared, [metadata.get(name)]
 
 
 def _hints(kind: type[Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from django_outbox.encryption.normalisers import unknown
-from django_outbox.event_types.adapters import has_schema, schema_of
+from django_outbox.event_types.adapters import has_schema, refuse_marks_beside_schema, schema_of
 from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
 from django_outbox.routing import form_problem
@@ -154,6 +154,8 @@ def _make(
             formats, sealed_secret = {}, SEALED_MEMBER
         clear = CompiledSchema(schema, formats)
         fields = SensitiveFields(schema)
+        if has_schema(definition):
+            refuse_marks_beside_schema(definition, fields)
         wire = CompiledSchema(fields.wire_schema(SEALED_MEMBER, sealed_secret), formats)
         for name, pointer in pointers.items():
             _check_pointer(fields, name, pointer)

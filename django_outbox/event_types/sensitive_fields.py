@@ -130,6 +130,10 @@ class SensitiveFields:
         """Whether any member can bear the mark."""
         return mark in self._root.marks_below
 
+    def marked_steps(self) -> set[str]:
+        """The payload's own members and items that bear a mark or hold one, as steps of a JSON pointer."""
+        return {step for step, position in self._root.below() if position.marks_below}
+
     def cover(self, pointer: str, mark: Mark) -> bool:
         """Whether the member at the JSON pointer, or one around it, bears the mark."""
         return any(mark in position.marks for position in self._along(pointer))

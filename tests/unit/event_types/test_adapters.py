@@ -10,15 +10,18 @@ import enum
 import ipaddress
 import json
 import re
+import sys
 import uuid
 from decimal import Decimal
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, NewType
 
+import attrs
 import msgspec
 import pydantic
 import pytest
 from django.utils.functional import lazystr
 from django.utils.safestring import mark_safe
+from pydantic.json_schema import SkipJsonSchema
 from typing_extensions import TypedDict
 
 from django_outbox.event_types import InvalidEventType, event_type
@@ -158,6 +161,39 @@ class Itself:
     below: Itself | None = None
 
 
+Name = Annotated[str, BY_PYDANTIC]
+NewName = NewType("NewName", Name)
+
+
+class StructWithNewType(msgspec.Struct):
+    name: NewName
+
+
+@attrs.define
+class OfAttrs:
+    name: str = attrs.field(metadata=MARK)
+
+
+class StructWithAttrs(msgspec.Struct):
+    person: OfAttrs
+
+
+@dataclasses.dataclass
+class MarkedByConfig:
+    __pydantic_config__ = pydantic.ConfigDict(json_schema_extra=MARK)
+    name: str
+
+
+class StructWithConfig(msgspec.Struct):
+    person: MarkedByConfig
+
+
+class ModelWithComputedMeta(pydantic.BaseModel):
+    @pydantic.computed_field
+    def name(self) -> Annotated[str, BY_MSGSPEC]:
+        return "x"
+
+
 @pytest.mark.parametrize(
     ("definition", "member", "instead"),
     [
@@ -170,11 +206,105 @@ class Itself:
         (OwnMetadata, "OwnMetadata.name", "msgspec.Meta"),
         (BothLibraries, "BothLibraries.name", "msgspec.Meta"),
         (Itself, "Itself.name", "msgspec.Meta"),
+        (StructWithNewType, "StructWithNewType.name", "msgspec.Meta"),
+        (StructWithAttrs, "OfAttrs.name", "msgspec.Meta"),
+        (StructWithConfig, "StructWithConfig.person", "msgspec.Meta"),
+        (ModelWithComputedMeta, "ModelWithComputedMeta.name", "pydantic.Field"),
     ],
 )
 def test_a_mark_that_would_be_lost_stops_registration(definition, member, instead):
     with pytest.raises(InvalidEventType, match=f"mark of {member} .* Write it as .*{instead}"):
         registered(definition)
+
+
+class Person(pydantic.BaseModel):
+    name: Name
+
+
+class WrittenAsDict(Person):
+    @pydantic.model_serializer
+    def written(self) -> dict[str, Any]:
+        return {"name": self.name}
+
+
+class Renamed(TypedDict):
+    called: Name
+
+
+class WrittenRenamed(Person):
+    @pydantic.model_serializer
+    def written(self) -> Renamed:
+        return {"called": self.name}
+
+
+class Names(NamedTuple):
+    first: Name
+
+
+SORTED = pydantic.PlainSerializer(sorted, return_type=list[str])
+AS_OBJECT = pydantic.WithJsonSchema({"type": "object"})
+LENGTH = pydantic.PlainSerializer(len, return_type=int)
+NOT_PERSONAL = pydantic.Field(json_schema_extra={"x-gdpr-sensitive": False})
+
+
+def model_with(member: Any) -> Any:
+    """A model with this member, beside one whose mark reaches the schema."""
+    return pydantic.create_model("Event", mail=(Name, "x"), member=(member, ...))
+
+
+@pytest.mark.parametrize(
+    ("member", "named"),
+    [
+        (Annotated[list[Name], SORTED], "Event.member"),
+        (Annotated[Person, AS_OBJECT], "Event.member"),
+        (SkipJsonSchema[Name], "Event.member"),
+        (Annotated[str, pydantic.WithJsonSchema(MARK, mode="validation")], "Event.member"),
+        (list[WrittenAsDict], "Event.member"),
+        (tuple[Name, WrittenAsDict], "WrittenAsDict.name"),
+    ],
+)
+def test_a_mark_in_a_type_whose_schema_is_replaced_stops_registration(member, named):
+    with pytest.raises(InvalidEventType, match=f"mark of {named} .*serializer.* Mark the member"):
+        registered(model_with(member))
+
+
+@pytest.mark.parametrize(
+    ("member", "value", "pointers"),
+    [
+        (Annotated[list[Name], SORTED, BY_PYDANTIC], ["x"], ["/member"]),
+        (Annotated[WrittenAsDict, BY_PYDANTIC], {"name": "x"}, ["/member"]),
+        (Annotated[list[Name], LENGTH, NOT_PERSONAL], ["x"], []),
+        (Annotated[Name, pydantic.Field(exclude=True)], "x", []),
+        (Annotated[Name, pydantic.Field(serialization_alias="other")], "x", ["/other"]),
+        (WrittenRenamed, {"name": "x"}, ["/member/called"]),
+        (Names, ["x"], ["/member/0"]),
+        (pydantic.RootModel[list[Name]], ["x"], ["/member/0"]),
+        (pydantic.RootModel[Name], "x", ["/member"]),
+    ],
+)
+def test_a_marked_type_may_be_written_otherwise_where_nothing_becomes_readable(
+    member, value, pointers
+):
+    definition = model_with(member)
+    assert sealed(definition, definition(member=value)) == ["/mail", *pointers]
+
+
+def test_a_mark_beside_a_schema_that_lacks_it_stops_registration():
+    def with_schema(name: dict[str, Any]) -> Any:
+        schema = {"properties": {"name": name}}
+        return dataclasses.make_dataclass("Own", [("name", Name)], namespace={"schema": schema})
+
+    with pytest.raises(InvalidEventType, match=r"mark of Own.name .* 'schema'"):
+        registered(with_schema({}))
+    assert registered(with_schema(MARK)).has_personal
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
+def test_a_type_alias_may_mention_itself():
+    names: dict[str, Any] = {"__name__": __name__}
+    exec("type Tree = list[Tree]", names)  # Python 3.11 could not read this file
+    definition = model_with(names["Tree"])
+    assert sealed(definition, definition(member=[[]])) == ["/mail"]
 
 
 @pytest.mark.parametrize(
