@@ -74,15 +74,18 @@ def _execute_with_masked_errors(
 
 
 def _is_personal(sql: str) -> bool:
-    return any(table in sql for table in _personal_tables())
+    lowered = sql.lower()
+    return any(table in lowered for table in _personal_tables())
 
 
 @cache
 def _personal_tables() -> frozenset[str]:
+    """The tables' names in lower case, without schema and quotes: raw SQL may spell them in any way."""
     models = apps.get_models(include_auto_created=True)
     ours = {model for model in models if model._meta.app_label.startswith("django_outbox")}
     sealed = {field.model for field in encrypted_fields()}
-    return frozenset(model._meta.db_table for model in ours | sealed)
+    tables = (model._meta.db_table.lower() for model in ours | sealed)
+    return frozenset(table.rpartition(".")[2].strip('"`') for table in tables)
 
 
 def _mask_literals(sql: str, connection: Any) -> str:

@@ -20,7 +20,7 @@ from django.db.models import IntegerField, Value
 from django.db.models.functions import Cast
 from django.views.debug import ExceptionReporter
 
-from django_outbox.encryption import keyring, parse_keyring
+from django_outbox.encryption import debug, keyring, parse_keyring
 from django_outbox.encryption.debug import MaskingReporterFilter
 from django_outbox.encryption.keyrings import Keyring
 from django_outbox.encryption.masking import MASK
@@ -110,6 +110,10 @@ def by_cursor(condition: str) -> None:
         cursor.execute(f"SELECT 1 FROM encryptionapp_customer WHERE {condition}", [SECRET])
 
 
+def in_capitals(condition: str) -> None:
+    list(Customer.objects.raw(f"SELECT * FROM ENCRYPTIONAPP_CUSTOMER WHERE {condition}", [SECRET]))
+
+
 def failure(work: Any, *given: Any) -> tuple[DatabaseError, str]:
     """What the work raises, and all that a log has of it."""
     with pytest.raises(DatabaseError) as caught, transaction.atomic():
@@ -138,6 +142,14 @@ def test_a_query_that_fails_names_its_columns_and_none_of_its_values(
     assert records
     assert SECRET not in str(records)
     assert MASK in caplog.text
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_table_is_known_however_a_query_spells_it(database: Any, monkeypatch: Any):
+    assert SECRET not in failure(in_capitals, "%s ORDR")[1]
+    monkeypatch.setattr(Customer._meta, "db_table", '"public"."encryptionapp_customer"')
+    monkeypatch.setattr(debug, "_personal_tables", debug._personal_tables.__wrapped__)
+    assert SECRET not in failure(raw, "%s ORDR")[1]
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
