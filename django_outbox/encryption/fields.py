@@ -377,11 +377,15 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         return masking(super().formfield(**kwargs))
 
     def save_form_data(self, instance: models.Model, data: Any) -> None:
-        """Take a form's value, unless it is the mask that an unreadable value was shown as."""
+        """Take a form's value, unless it is what a widget made of the mask of an unreadable one."""
         __traceback_hide__ = True
-        current = instance.__dict__.get(self.attname)
-        if not (isinstance(current, Undecryptable) and data == MASK):
-            super().save_form_data(instance, data)
+        if isinstance(instance.__dict__.get(self.attname), Undecryptable):
+            # Only a text input sends the mask back. Others, of form fields that the project declares,
+            # send nothing or a tick.
+            is_text = isinstance(self, models.CharField | models.TextField)
+            if data == MASK or (not is_text and (data is None or isinstance(data, bool))):
+                return
+        super().save_form_data(instance, data)
 
     def value_to_string(self, obj: models.Model) -> str:
         """The value for serialisers: the token inside ``stored_values()``, else text that can be read.

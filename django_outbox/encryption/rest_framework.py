@@ -23,8 +23,8 @@ class MaskingSerializerField:
     def get_value(self, dictionary: Any) -> Any:
         """What was sent. A checkbox of a browser's form that could not be shown was not cleared."""
         instance = getattr(self.parent, "instance", None)  # type: ignore[attr-defined]  # a mixin
-        name = self.field_name  # type: ignore[attr-defined]
-        if name not in dictionary and isinstance(getattr(instance, name, None), StoredValue):
+        name, source = self.field_name, self.source  # type: ignore[attr-defined]
+        if name not in dictionary and isinstance(getattr(instance, source, None), StoredValue):
             return serializers.empty
         return super().get_value(dictionary)  # type: ignore[misc]
 

@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
+from django import forms
 from django.contrib.admin.widgets import AdminSplitDateTime
 from django.core import serializers
 from django.core.exceptions import ValidationError
@@ -231,6 +232,28 @@ def test_a_form_never_changes_what_it_could_not_show(rings: Any):
     assert form.changed_data == ["email"]
     form.save()
     assert Everything.objects.get().email == "c@d.tr"
+
+
+def test_a_form_field_of_the_projects_own_does_not_save_what_its_widget_made_of_the_mask(
+    rings: Any,
+):
+    class OwnFields(forms.ModelForm):
+        boolean = forms.BooleanField(required=False)
+        integer = forms.IntegerField(required=False)
+
+        class Meta:
+            model = Everything
+            fields = ["boolean", "integer"]
+
+    row = Everything.objects.create(boolean=False, integer=1)
+    before = {name: stored(row, name) for name in OwnFields.base_fields}
+    rings(default=[entry("b")], ON_ERROR="sentinel")
+    # A browser sends the checkbox, which Django shows as ticked, and empties the number input.
+    assert "checked" in str(OwnFields(instance=Everything.objects.get())["boolean"])
+    OwnFields({"boolean": MASK, "integer": ""}, instance=Everything.objects.get()).save()
+    assert {name: stored(row, name) for name in before} == before
+    OwnFields({"integer": "0"}, instance=Everything.objects.get()).save()
+    assert Everything.objects.get().integer == 0
 
 
 def test_a_form_made_while_the_key_was_away_changes_nothing_when_it_is_back(rings: Any):

@@ -89,6 +89,20 @@ def test_a_checkbox_that_could_not_be_shown_is_not_taken_for_cleared(unreadable:
     assert stored(unreadable, "boolean") == before
 
 
+def test_a_checkbox_under_another_name_is_not_taken_for_cleared(unreadable: Everything):
+    class Renaming(ModelSerializer):
+        class Meta:
+            model = Everything
+            fields = ["text", "is_vip"]
+            extra_kwargs = {"is_vip": {"source": "boolean"}}
+
+    before = stored(unreadable, "boolean")
+    form = Renaming(Everything.objects.get(), data=QueryDict("text=new"))
+    assert form.is_valid(), form.errors
+    form.save()
+    assert stored(unreadable, "boolean") == before
+
+
 def test_what_can_be_read_is_shown_and_taken_as_ever(database: Any):
     row = Everything.objects.create(**VALUES)
     shown = serialised(Everything.objects.get())
