@@ -35,7 +35,7 @@ from django_outbox.encryption.jwe import (
     wrap,
 )
 from django_outbox.encryption.rotation import Census, FailedRow, Step, Task
-from django_outbox.event_types.registry import all_event_types, find_event_type
+from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.models import OutboxMessage, Status, TaskRun
@@ -235,5 +235,6 @@ def _unsealed(message: _Row | OutboxMessage) -> Iterator[Any]:
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and message.payload is not None:
         for member in event_type.sensitive_fields.members(message.payload, Mark.SENSITIVE):
-            if not is_wrapper(member.value):
+            is_masked_secret = member.is_secret and member.value in UNSEALED_SECRETS
+            if not is_wrapper(member.value) and not is_masked_secret:
                 yield member

@@ -2,10 +2,12 @@
 
 import json
 from dataclasses import replace
+from io import StringIO
 from uuid import uuid4
 
 import pydantic
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox import Message, enqueue
@@ -334,6 +336,14 @@ def test_a_secret_that_an_earlier_version_masked_is_handled_as_it_was(database, 
     assert handled(message).payload == masked
     with pytest.raises(InvalidReceivedPayload):
         handled(replace(message, id=uuid4(), body=json.dumps({**masked, "pin": RARE})))
+
+
+def test_a_secret_that_an_earlier_version_masked_does_not_hold_up_a_rotation(database, account):
+    enqueued(account)
+    OutboxMessage.objects.update(payload={"id": 1, "pin": "**********", "old_pin": None})
+    out = StringIO()
+    call_command("outbox_reencrypt", "django_outbox", stdout=out)
+    assert "0 left" in out.getvalue()
 
 
 def test_a_mask_in_place_of_what_was_always_sealed_is_set_aside(database):
