@@ -16,6 +16,8 @@ from django.db.models import Model
 
 from django_outbox.databases import Database
 from django_outbox.encryption.keyrings import Key, KeyState, entry_of
+from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.rotation import databases_with
 
 #: Random keys of this session, by id.
 SECRETS: dict[str, bytes] = {}
@@ -87,6 +89,14 @@ def closed_cursors(database: Database) -> Iterator[None]:
     yield
     gc.collect()
     gc.unfreeze()
+
+
+@pytest.fixture
+def destroys_keys(database: Database) -> Iterator[None]:
+    """A key is marked as destroyed on every database, and only the test's own one is emptied."""
+    yield
+    for alias in databases_with(KeyFingerprint):
+        KeyFingerprint.objects.using(alias).all().delete()
 
 
 def stored(instance: Model, name: str) -> str | None:

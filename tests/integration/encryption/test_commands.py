@@ -161,6 +161,7 @@ def test_values_whose_key_is_missing_or_another_one_are_an_error_everywhere(what
     assert (found["database"], found["kid"], found["values"]) == ("default", kid, 3)
 
 
+@pytest.mark.usefixtures("destroys_keys")
 def test_a_disabled_key_with_values_is_a_warning_and_a_destroyed_one_without_any_is_nothing(
     rings: Any, monkeypatch: pytest.MonkeyPatch
 ):

@@ -343,6 +343,7 @@ def test_the_census_counts_by_key(rings: Any):
 
 
 @pytest.mark.parametrize("model_pk", [False, True])
+@pytest.mark.usefixtures("destroys_keys")
 def test_a_key_is_destroyed_only_when_no_value_names_it(
     model_pk: bool, rings: Any, monkeypatch: pytest.MonkeyPatch
 ):
@@ -389,6 +390,7 @@ def is_given_up() -> bool:
 
 
 @pytest.mark.usefixtures("unused")
+@pytest.mark.usefixtures("destroys_keys")
 def test_what_an_old_process_seals_before_it_notices_keeps_the_key(rings: Any):
     token = seal(b"y", keyring().keys["a"], Customer._meta.get_field("notes").seal_context)
     waited: list[float] = []
@@ -407,6 +409,7 @@ def test_what_an_old_process_seals_before_it_notices_keeps_the_key(rings: Any):
 
 
 @pytest.mark.usefixtures("unused")
+@pytest.mark.usefixtures("destroys_keys")
 def test_a_destroy_that_is_interrupted_leaves_the_key_as_it_was():
     def interrupted(seconds: float) -> None:
         raise KeyboardInterrupt
@@ -417,6 +420,7 @@ def test_a_destroy_that_is_interrupted_leaves_the_key_as_it_was():
 
 
 @pytest.mark.usefixtures("unused")
+@pytest.mark.usefixtures("destroys_keys")
 def test_a_destroy_that_was_killed_is_ended_or_taken_back_by_the_next():
     row = Customer.objects.get()
     anew = stored(row, "notes")
@@ -467,6 +471,7 @@ class Payloads:
         return rotation.Step(pks[-1] if len(pks) == task.limit else None, len(pks))
 
 
+@pytest.mark.usefixtures("destroys_keys")
 def test_a_registered_source_is_counted_reencrypted_and_holds_its_key(rings: Any):
     payloads = Payloads()
     rotation.register_source(payloads)
