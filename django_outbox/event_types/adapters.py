@@ -472,7 +472,7 @@ def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -
             )
 
 
-def _refuse_replaced_marks(kind: type[Any], seen: set[Any]) -> None:
+def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
     """Pydantic drops the marks within a type whose schema a serializer or an annotation replaces."""
     seen.add(kind)
     if not (marked := _marked_members(kind)):
