@@ -224,25 +224,32 @@ class Customer(models.Model):
     project.run("$ makemigrations crm", "$ migrate", CHANGED, read)
 
 
+@pytest.mark.parametrize("table", ["crm_customer", "billing_customer"])
 def test_a_model_that_moves_to_another_app_is_told_what_its_values_are_sealed_for(
-    project: SmallProject,
+    project: SmallProject, table: str
 ):
     project.write("crm/models.py", HEAD + CUSTOMER)
     project.run("$ makemigrations crm", "$ migrate", STORE.format(model="Customer", field="tax_id"))
 
-    moved = f"{HEAD}{CUSTOMER}\n    class Meta:\n        db_table = 'crm_customer'\n"
+    moved = f"{HEAD}{CUSTOMER}\n    class Meta:\n        db_table = '{table}'\n"
     project.write("crm/models.py", "")
     project.write("billing/models.py", moved)
     project.env["APPS"] += ",billing"
     project.run("$ makemigrations crm billing")
-    for path in [
-        *project.directory.glob("crm/migrations/0002*.py"),
-        *project.directory.glob("billing/migrations/0001*.py"),
-    ]:
-        text = path.read_text("utf-8").replace(
+    (leaving,) = project.directory.glob("crm/migrations/0002*.py")
+    (arriving,) = project.directory.glob("billing/migrations/0001*.py")
+    # A table that is still to be renamed has no values for the check to open.
+    rename = f"migrations.AlterModelTable('customer', '{table}')"
+    for path, on_database, after in (
+        (leaving, rename, ""),
+        (arriving, "", f"('crm', '{leaving.stem}')"),
+    ):
+        text = path.read_text("utf-8").replace("dependencies = [", f"dependencies = [{after}")
+        text = text.replace(
             "operations = [", "operations = [migrations.SeparateDatabaseAndState(state_operations=["
         )
-        path.write_text(re.sub(r"\]\s*$", "])]", text), encoding="utf-8")
+        end = f"], database_operations=[{on_database}])]"
+        path.write_text(re.sub(r"\]\s*$", end, text), encoding="utf-8")
     line = line_to_write(project.run("$ migrate", fails=True))
 
     project.write("billing/models.py", moved.replace("=20", f"=20, {line}"))
