@@ -24,10 +24,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.jwe import WRAPPER, open_member
-from django_outbox.encryption.masking import MASK
-from django_outbox.event_types.registry import all_event_types
-from django_outbox.event_types.sealing import sealed_members
-from django_outbox.event_types.sensitive_fields import Mark
+from django_outbox.event_types.sealing import masked_payload, sealed_members
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.publishers import locmem
@@ -315,15 +312,6 @@ def _opened(message: OutboxMessage) -> Any:
     return payload
 
 
-def _without_personal(topic: str, payload: Any) -> Any:
-    """The payload with a mask for each member that some version of the topic seals, put there in place."""
-    for event_type in all_event_types():
-        if event_type.topic == topic:
-            for member in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
-                member.replace(MASK)
-    return payload
-
-
 def _matches(wanted: Any, found: Any) -> bool:
     """Whether each member that is wanted is there. Lists and plain values must be equal in full."""
     if isinstance(wanted, dict):
@@ -346,7 +334,7 @@ def _not_enqueued(
     times = "" if count is None else f" {count} time{'' if count == 1 else 's'}, but {found} were"
     lines = [f"{topic!r} should have been enqueued{times}."]
     if wanted is not _ANYTHING:
-        lines.append(f"With a payload that has:\n{_indented(_without_personal(topic, wanted))}")
+        lines.append(f"With a payload that has:\n{_indented(masked_payload(topic, wanted))}")
     lines.append(f"Enqueued was:\n{_listed(enqueued)}" if enqueued else "Nothing was enqueued.")
     return "\n".join(lines)
 
