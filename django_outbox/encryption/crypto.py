@@ -18,7 +18,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from django_outbox.encryption.exceptions import DecryptionFailed
 from django_outbox.encryption.jwe import decode_bytes, encode_bytes
-from django_outbox.encryption.jwe import parse_jwks as parse_jwks  # a documented import path
 from django_outbox.encryption.keyrings import (
     KID_CHARACTERS,
     KID_LENGTH,

@@ -77,15 +77,15 @@ class Census:
 
 
 @dataclass(frozen=True, slots=True)
-class FailedRow:
-    """A row that could not be re-encrypted and is unchanged. ``reason`` never holds its value."""
+class UnchangedRow:
+    """A row that could not be re-encrypted. ``reason`` never holds its value."""
 
     pk: Any
     reason: str
 
 
 #: A public alias, which custom sources import.
-Failure = FailedRow
+Failure = UnchangedRow
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class Step:
     changed: int = 0
     #: Written by somebody else between reading and writing; the next pass looks again.
     raced: int = 0
-    failures: tuple[FailedRow, ...] = ()
+    failures: tuple[UnchangedRow, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,7 +397,7 @@ class FieldSource:
         current = ExpressionWrapper(self._names_primary_keys(task), output_field=BooleanField())
         batch = _batch(rows.values_list("pk", self._stored, current), after, task.limit)
         changes: list[Change] = []
-        failures: list[FailedRow] = []
+        failures: list[UnchangedRow] = []
         for pk, raw, is_current in batch:
             if is_current and self._is_current_when_opened(raw, task):
                 continue
@@ -405,9 +405,9 @@ class FieldSource:
                 value = StoredValue(self._reencrypted(raw, task), self.field.seal_context)
                 changes.append(Change(pk, (value,), old=raw))
             except EncryptionError as error:
-                failures.append(FailedRow(pk, str(error)))
+                failures.append(UnchangedRow(pk, str(error)))
             except (ValidationError, ValueError, TypeError):
-                failures.append(FailedRow(pk, "a clear value that is none of the field's type."))
+                failures.append(UnchangedRow(pk, "a clear value that is none of the field's type."))
         changed, raced = len(changes), 0
         if not task.dry_run:
             # On MongoDB a refused value would not roll back the rest of its batch.
@@ -500,7 +500,7 @@ class FieldSource:
         key = verify_for_writing(keyring(), task.using)
         return seal(plaintext, key, context, tag)
 
-    def _write(self, changes: list[Change], using: str) -> tuple[int, list[FailedRow]]:
+    def _write(self, changes: list[Change], using: str) -> tuple[int, list[UnchangedRow]]:
         """Returns how many values others had written meanwhile, and those that were refused."""
         __traceback_hide__ = True
         for attempt in range(1, _TRIES + 1):
@@ -511,7 +511,7 @@ class FieldSource:
                 # A tag collided. Bisecting the batch finds the row.
                 if len(changes) == 1:
                     reason = "another row has the same value, and it must be unique."
-                    return 0, [FailedRow(changes[0].pk, reason)]
+                    return 0, [UnchangedRow(changes[0].pk, reason)]
                 middle = len(changes) // 2
                 raced, failures = self._write(changes[:middle], using)
                 more_raced, more_failures = self._write(changes[middle:], using)

@@ -34,7 +34,7 @@ from django_outbox.encryption.jwe import (
     seal_member,
     wrap,
 )
-from django_outbox.encryption.rotation import Census, FailedRow, Step, Task
+from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
@@ -86,7 +86,7 @@ class PayloadSource:
         """Re-encrypt the next batch."""
         batch = _batch(task.using, _PENDING_OR_DEAD, after or 0, task.limit)
         outdated = [row.pk for row in batch if not _is_current(row, task)]
-        changed, raced, failures = 0, 0, list[FailedRow]()
+        changed, raced, failures = 0, 0, list[UnchangedRow]()
         if outdated and task.dry_run:
             changed = len(outdated)
         elif outdated:
@@ -94,7 +94,7 @@ class PayloadSource:
         end = batch[-1].pk if len(batch) == task.limit else None
         return Step(end, changed, raced, tuple(failures))
 
-    def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, int, list[FailedRow]]:
+    def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, int, list[UnchangedRow]]:
         verify_for_writing(keyring(), task.using)
         database = database_for(task.using)
         # A relay's lease is left alone, and so is a row that somebody writes to right now.
@@ -104,14 +104,14 @@ class PayloadSource:
         columns = ("message_id", "topic", "schema_version", "payload", "index_tag", "size")
         fields = [OutboxMessage._meta.get_field(name) for name in columns[3:]]
 
-        def seal() -> tuple[int, list[FailedRow]]:
-            sealed, failures = list[OutboxMessage](), list[FailedRow]()
+        def seal() -> tuple[int, list[UnchangedRow]]:
+            sealed, failures = list[OutboxMessage](), list[UnchangedRow]()
             with database.transaction_between_claims():
                 for message in locking.only(*columns).all():
                     try:
                         _reencrypt_message(message, task)
                     except EncryptionError as error:
-                        failures.append(FailedRow(message.pk, str(error)))
+                        failures.append(UnchangedRow(message.pk, str(error)))
                     else:
                         sealed.append(message)
                 for batch in in_statements(sealed, lambda message: message.size):
