@@ -84,7 +84,7 @@ def test_what_it_left_alone_for_another_prefetch_is_not_overtaken(plant):
         plant.publish(order())
     with closing(Stop()) as consumer.stop, closing(consumer.subscribe()) as subscription:
         wait_until(lambda: subscription.unacked == 10, "all are handed over")
-        consumer.measured(0.08 * consumer.timeout, 1)
+        consumer.record_duration(0.08 * consumer.timeout, 1)
         assert not consumer.should_continue()
         subscription.take(1, timeout=PATIENCE)[0].ack()
         wait_until(lambda: subscription.unacked == 9, "one is acknowledged")
