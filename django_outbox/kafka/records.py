@@ -7,6 +7,7 @@ read as well.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -28,6 +29,7 @@ _ENCODING: Final = "content-encoding"
 _ATTRIBUTES: Final = tuple(prefix.lower() for prefix in PREFIXES)
 _STRUCTURED: Final = min(STRUCTURED_CONTENT_TYPES, key=len)
 _NUMBERS: Final = frozenset({ATTEMPTS, STILL_TO_WAIT})
+_NUMBER: Final = re.compile("[0-9]{1,19}")
 #: What Confluent's serializers begin with; the id of a schema in four bytes follows.
 _MAGIC: Final = 0
 _PREAMBLE: Final = 5
@@ -120,7 +122,7 @@ def _decoded(
         except UnicodeDecodeError:
             yield name, value
         else:
-            is_number = name in _NUMBERS and text is not None and text.isdecimal()
+            is_number = name in _NUMBERS and text is not None and _NUMBER.fullmatch(text)
             yield name, int(text or 0) if is_number else text
 
 

@@ -6,6 +6,7 @@ from hypothesis import given
 
 from django_outbox import Message
 from django_outbox.cloudevents import message_from, split_headers
+from django_outbox.consumers.headers import ATTEMPTS, failed_attempts
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.kafka.records import KafkaRecord, from_kafka, properties_of, to_kafka
 from tests.support.messages import received
@@ -84,3 +85,9 @@ def test_what_log_compaction_alone_needs_is_no_event():
 def test_confluents_wire_format_is_named_with_the_schema():
     with pytest.raises(MalformedMessage, match="Confluent's wire format, with the schema 258 of"):
         read(b"\x00\x00\x00\x01\x02secret", *BINARY)
+
+
+def test_a_count_of_more_digits_than_python_reads_is_no_count():
+    """Its ValueError ended the consumer, and the next one that got the record."""
+    record = KafkaRecord(None, b"{}", ((ATTEMPTS, b"9" * 5_000), *BINARY))
+    assert failed_attempts(properties_of(record, None).headers) == 0
