@@ -363,11 +363,13 @@ def _data(event: Mapping[str, Any]) -> str:
 def payload_text(part: str, payload: object) -> str:
     """The JSON text of a payload that a transport has decoded. Raises ``MalformedMessage`` for the part."""
     try:
-        return json.dumps(payload, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
+        text = json.dumps(payload, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
     except ValueError:
         raise MalformedMessage(part, "is not JSON: it holds NaN or Infinity") from None
     except (TypeError, RecursionError):
         raise MalformedMessage(part, "is not JSON") from None
+    # Half a surrogate pair has no UTF-8: it becomes the escape as which it travelled.
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 def _text(name: str, value: object) -> str:

@@ -105,6 +105,18 @@ def test_without_headers_the_event_says_its_id_and_without_an_event_the_task(
     assert (handled[1].topic, handled[1].payload) == ("ledger.book", {"n": 2})
 
 
+@pytest.mark.parametrize("is_event", [True, False])
+def test_a_payload_with_half_a_surrogate_pair_is_handled_as_from_any_queue(
+    database: Database, app: Celery, is_event: bool
+) -> None:
+    """A text that its producer cut inside an emoji failed every attempt with a UnicodeEncodeError."""
+    book, handled = declared(app)
+    message = received(body='{"text": "Grüße \\ud83d"}')
+    argument = event(message)[0] if is_event else message.payload
+    assert book.apply((argument,), task_id=str(message.id)).get() == "handled"
+    assert handled[0].payload == {"text": "Grüße \ud83d"}
+
+
 def test_eagerly_it_is_tried_as_often_as_by_a_worker(
     database: Database, app: Celery, outbox_settings: Any
 ) -> None:
