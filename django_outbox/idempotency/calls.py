@@ -320,6 +320,7 @@ class _CallReservation:
 
         A server may have ended the connection, idle during a long call, or be away for a moment.
         """
+        __traceback_hide__ = True  # a time limit may end the wait
         until = time.monotonic() + _DATABASE_TIMEOUT.total_seconds()
         tries = 2
         while True:

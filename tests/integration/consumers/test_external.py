@@ -413,6 +413,23 @@ def test_an_outcome_that_the_database_does_not_take_is_unknown_and_in_no_error_r
     assert the_call().last_error.startswith("the call took effect")
 
 
+def test_an_outcome_is_in_no_report_of_a_time_limit_that_ends_the_wait_for_the_database(
+    database, monkeypatch
+):
+    def refuse(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
+        if "s3cr3t" in str(params):
+            raise OperationalError
+        return execute(sql, params, many, context)
+
+    def time_is_up(alias: str) -> bool:
+        raise TimeoutError
+
+    monkeypatch.setattr("django_outbox.idempotency.calls.database_answers", time_is_up)
+    with connection.execute_wrapper(refuse), pytest.raises(TimeoutError) as failed:
+        once_outside(received(), lambda key: {"card": "s3cr3t"})
+    assert "s3cr3t" not in reported(failed)
+
+
 @pytest.mark.parametrize("wrong", [{"name": "x" * 101}, {"lease": timedelta(0)}])
 def test_what_would_undo_the_promise_is_refused_and_nothing_called(database, wrong):
     service = PaymentService()
