@@ -77,8 +77,7 @@ class Connection:
         name: str,
         on_delivery: Callable[[RawDelivery], object] | None = None,
     ) -> None:
-        """Raises ``OSError`` or ``ssl.SSLError`` where a TLS file cannot be used."""
-        self._untried = deque(options.parameters(name))  # before anything that has to be closed
+        self._untried: deque[pika.ConnectionParameters] = deque()
         self.close_reason: CloseReason | None = None
         """None while the connection lives. It is not opened again: make a new one."""
         self.loop = IOLoop()
@@ -91,7 +90,9 @@ class Connection:
         self._was_opened = False
         self._reason: CloseReason | None = None
         """Why the thread is to end. The first reason counts, before what pika says of its consequences."""
-        self._thread = threading.Thread(target=self._run, name=f"outbox {name}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, args=(options, name), name=f"outbox {name}", daemon=True
+        )
         self._thread.start()
 
     @property
@@ -144,8 +145,13 @@ class Connection:
         if self._io.stream:
             self._io.stream.cut()
 
-    def _run(self) -> None:
+    def _run(self, options: ConnectionOptions, name: str) -> None:
         try:
+            try:
+                self._untried += options.parameters(name)
+            except OSError as error:  # they are read for each connection, and may be being replaced
+                self._reason = CloseReason(f"the TLS files cannot be used: {type(error).__name__}")
+                return
             # pika has its own timers for each step except the name look-up.
             self.loop.call_later(self._timeout + 0.5, self._give_up_connecting)
             self._connect()

@@ -9,8 +9,8 @@ queue that gave it up, so that the first look may be its last.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from time import monotonic, sleep
@@ -31,7 +31,7 @@ from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.rabbitmq import quiet_pika
-from django_outbox.rabbitmq.connection import CloseReason, why_lost
+from django_outbox.rabbitmq.connection import CloseReason
 from django_outbox.rabbitmq.frames import Outgoing
 from django_outbox.rabbitmq.management import read_delivery_limit
 from django_outbox.rabbitmq.options import ConnectionOptions
@@ -90,7 +90,7 @@ class RabbitMQDeadLetters:
         hasty = replace(
             self._connection, socket_timeout=_COUNT_TIMEOUT, stack_timeout=_COUNT_TIMEOUT
         )
-        with _asking(hasty) as broker:
+        with closing(AskingConnection(hasty, "dead letters")) as broker:
             numbers: dict[str, int | None] = dict.fromkeys(queues)
             for queue in queues:
                 with suppress(DeadLettersUnavailable):
@@ -102,7 +102,7 @@ class RabbitMQDeadLetters:
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
         """Ask ``decide`` about each letter, and do what it says."""
-        with _asking(self._connection) as broker:
+        with closing(AskingConnection(self._connection, "dead letters")) as broker:
             _lock_queue(broker, queue)
             visit = Visit(total=_count(broker, queue))
             if visit.total:
@@ -231,16 +231,6 @@ class _Portions(Subscription):
             tag = f"dead letters {len(self._queues)}"
             self._queues[tag] = next(iter(self._queues.values()))
             self._consume_as(tag)
-
-
-@contextmanager
-def _asking(options: ConnectionOptions) -> Iterator[AskingConnection]:
-    try:
-        broker = AskingConnection(options, "dead letters")
-    except OSError as error:
-        raise BrokerUnavailable(f"No connection to RabbitMQ: {why_lost(error)}") from None
-    with closing(broker):
-        yield broker
 
 
 def _count(broker: AskingConnection, queue: str) -> int:

@@ -146,10 +146,8 @@ class ConfirmingPublisher:
                 if self._connection is None or self._connection.is_closed:
                     self._connection = self._connect(self._alias)
                 connection = self._connection
-        except RuntimeError:
-            batch.finish(CloseReason("no thread could be started"))
-        except OSError as error:
-            batch.finish(CloseReason(f"the TLS files cannot be used: {type(error).__name__}"))
+        except (RuntimeError, OSError) as error:  # no thread or no file descriptor is left
+            batch.finish(CloseReason(f"no I/O thread could be started: {type(error).__name__}"))
         else:
             self._send_over(connection, batch, deadline)
 

@@ -120,10 +120,9 @@ class Subscription(Connection):
         needed_exchanges: Sequence[str] = (),
         needed_queues: Sequence[str] = (),
     ) -> None:
-        """Raises ``OSError`` or ``ssl.SSLError`` where a TLS file cannot be used.
+        """``prefetch`` counts per queue.
 
-        ``prefetch`` counts per queue. Nothing is received unless everything that is needed exists, as far
-        as the broker tells this user.
+        Nothing is received unless everything that is needed exists, as far as the broker tells this user.
         """
         self.obstacle: CloseReason | None = None
         """What only a person can mend, in the broker's words: something is not there, or the user may not read it."""

@@ -40,7 +40,7 @@ from django_outbox.conf import (
 from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
-from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal, why_lost
+from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.options import (
     CONNECTION_KEYS,
     ConnectionOptions,
@@ -426,8 +426,6 @@ def declare(
             yield _find(exchange, broker, dry_run=dry_run)
         for queue in topology.queues:
             yield from _declare_queue(topology, queue, broker, dry_run=dry_run)
-    except OSError as error:
-        raise BrokerUnavailable(f"No connection to RabbitMQ: {why_lost(error)}") from None
     finally:
         if connection is not None:
             connection.close()

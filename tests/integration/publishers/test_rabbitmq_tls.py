@@ -1,11 +1,20 @@
 """TLS to a real broker: what is trusted, what is not, and what the reasons say."""
 
+from contextlib import closing
+
 import pytest
 
+from django_outbox.consumers import Consumer
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
+from django_outbox.rabbitmq.consumer import ConsumerOptions, QueueConsumer
+from django_outbox.rabbitmq.options import read_connection_options
+from django_outbox.relay.process import Stop
 from tests.support.certificates import Authority
+from tests.support.messages import received
+from tests.support.plants import Plant
 from tests.support.publishing import make_messages, outcomes
+from tests.support.threads import Worker, wait_until
 
 
 @pytest.fixture
@@ -93,3 +102,23 @@ def test_a_certificate_that_has_gone_since_is_an_outage(over_tls, tmp_path):
     assert receipt.outcome is Outcome.BROKER_DOWN
     assert "TLS files cannot be used: FileNotFoundError" in receipt.reason
     assert "TLS files cannot be used" in publisher.probe()
+
+
+def test_a_consumer_waits_for_a_certificate_that_is_being_replaced(
+    database, rabbitmq_node, tmp_path, caplog
+):
+    """Connecting while the file was away ended it with a traceback."""
+    plant, ca = Plant(rabbitmq_node.broker), tmp_path / "ca.pem"
+    plant.publish(received())
+    ca.write_bytes(rabbitmq_node.authority.path.read_bytes())
+    url = f"amqps://localhost:{rabbitmq_node.tls_port}/"
+    connection, _ = read_connection_options({"URL": url, "TLS": {"ca": ca}}, "TOPOLOGY")
+    away = ca.rename(tmp_path / "away.pem")
+    with closing(Stop()) as stop:
+        ledger = Consumer(name="ledger", patterns=("#",), handler=lambda message: stop.set())
+        options = ConsumerOptions((plant.queue,), (ledger,), plant.topology, connection)
+        consumer = Worker(QueueConsumer(options).run, stop)
+        wait_until(lambda: "TLS files cannot be used" in caplog.text, "it tells of the outage")
+        away.rename(ca)
+        consumer.result()
+    plant.remove()
