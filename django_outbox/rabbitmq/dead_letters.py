@@ -17,7 +17,7 @@ from time import monotonic, sleep
 from typing import Any, Final
 from uuid import UUID
 
-from pika.spec import ACCESS_REFUSED, NOT_FOUND
+from pika.spec import ACCESS_REFUSED, NOT_FOUND, RESOURCE_LOCKED
 
 from django_outbox.amqp import BUCKETS, bucket_of
 from django_outbox.consumers.dead_letters import (
@@ -56,8 +56,6 @@ _PATIENCE: Final = 10.0
 _RETURN_TIMEOUT: Final = 2.0
 #: Seconds to connect where only a number is asked for, by pages and probes that should not wait.
 _COUNT_TIMEOUT: Final = 2.0
-
-_RESOURCE_LOCKED: Final = 405
 
 #: Why RabbitMQ dead-letters a message by itself.
 _BROKERS_REASONS: Final = {
@@ -268,7 +266,7 @@ def _lock_queue(broker: AskingConnection, queue: str) -> None:
     until = monotonic() + _PATIENCE
     lock = partial(_declare, f"{queue}.visit", {"exclusive": True})
     while isinstance(answer := broker.ask(lock), CloseReason):
-        if answer.code != _RESOURCE_LOCKED:
+        if answer.code != RESOURCE_LOCKED:
             raise _refused(queue, answer)
         if monotonic() > until:
             raise DeadLettersUnavailable(

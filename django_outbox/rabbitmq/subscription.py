@@ -29,7 +29,6 @@ _NAME: Final = "django_outbox consumer"
 _GATHER: Final = 0.05
 #: Seconds that ``flush`` waits for the broker.
 _FLUSH_TIMEOUT: Final = 2.0
-#: RabbitMQ 4 tells whether something exists only to users who have a right on it; 4.2.6 and 4.3.0 want the
 
 
 class Delivery(NamedTuple):
@@ -267,6 +266,8 @@ class Subscription(Connection):
         if not isinstance(error, exceptions.ChannelClosedByBroker):
             return  # the connection has ended, and will say how
         if self._unchecked and error.reply_code == ACCESS_REFUSED:
+            # RabbitMQ 4 tells whether something exists only to users who have a right on it; 4.2.6 and 4.3.0
+            # want the right to configure it.
             self._unchecked.popleft()
             self.loop.call_later(0, self._open_channel)
             return

@@ -26,7 +26,7 @@ from typing import Any, Final, Literal, TypeAlias, assert_never
 from urllib.parse import urlsplit
 
 from pika import exceptions
-from pika.spec import NOT_FOUND, PRECONDITION_FAILED
+from pika.spec import COMMAND_INVALID, NOT_FOUND, PRECONDITION_FAILED
 
 from django_outbox.amqp import BUCKETS
 from django_outbox.conf import (
@@ -405,7 +405,6 @@ def _arguments(value: Any) -> Mapping[str, Any]:
 # Nothing that exists is changed or deleted, but for what chooses between a queue's partitions: RabbitMQ cannot
 # change a queue's arguments, and a queue holds messages. A contradiction is reported with the broker's own words.
 
-_UNKNOWN_TYPE: Final = 503
 _PLUGIN: Final = "rabbitmq_consistent_hash_exchange"
 
 
@@ -466,7 +465,7 @@ def _find(item: Item, broker: Callable[[], AskingConnection], *, dry_run: bool) 
     refused = broker().declare(item)
     if refused is None:
         return Finding(item, State.CREATED if absent else State.EXISTS)
-    if refused.code == _UNKNOWN_TYPE and isinstance(item, Exchange):
+    if refused.code == COMMAND_INVALID and isinstance(item, Exchange):
         return Finding(item, State.REFUSED, _unknown_type(item))
     is_other = refused.code == PRECONDITION_FAILED and not absent
     return Finding(item, State.CONFLICT if is_other else State.REFUSED, refused.text)
