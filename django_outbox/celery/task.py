@@ -31,11 +31,9 @@ from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.delivery import AttemptRecord, report_failure
 from django_outbox.consumers.headers import (
-    DEAD_AT,
     POISON,
-    QUEUE,
-    REASON,
     STILL_TO_WAIT,
+    dead_letter_headers,
     has_poison_mark,
     still_to_wait,
 )
@@ -150,12 +148,8 @@ def dead_letter(task: Any, reason: str) -> bool:
         routing_key=work_queue.name,
         no_declare=True,
     )
-    notes = {
-        REASON: reason,
-        QUEUE: task.request.delivery_info["routing_key"],
-        DEAD_AT: datetime.now(UTC).isoformat(timespec="seconds"),
-    }
     request = task.request
+    notes = dead_letter_headers(reason, request.delivery_info["routing_key"])
     with sending(task, {"headers": {**copied_headers(request), **notes}}) as options:
         if "mandatory" not in options:
             return False

@@ -1,9 +1,9 @@
-"""Headers that consumers add to a message that they publish again: for its next attempt, or as a dead letter. Pure."""
+"""Headers that consumers add to a message that they publish again: for its next attempt, or as a dead letter."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from django_outbox.amqp import OWN_PREFIX
@@ -23,6 +23,11 @@ QUEUE: Final = f"{OWN_PREFIX}queue"
 DEAD_AT: Final = f"{OWN_PREFIX}dead-at"
 
 _NO_WAIT: Final = timedelta(0)
+
+
+def dead_letter_headers(reason: str, queue: str) -> dict[str, str]:
+    """The headers of a message that is given up now."""
+    return {REASON: reason, QUEUE: queue, DEAD_AT: datetime.now(UTC).isoformat(timespec="seconds")}
 
 
 def failed_attempts(headers: Mapping[str, Any]) -> int:

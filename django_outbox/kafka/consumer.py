@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from functools import partial
 from math import inf
 from time import monotonic, time
@@ -27,13 +27,11 @@ from django_outbox.amqp import OWN_PREFIX
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import (
     ATTEMPTS,
-    DEAD_AT,
     EXCHANGE,
     POISON,
-    QUEUE,
-    REASON,
     ROUTING_KEY,
     STILL_TO_WAIT,
+    dead_letter_headers,
     failed_attempts,
     has_poison_mark,
     still_to_wait,
@@ -377,8 +375,7 @@ class GroupReceiver(Receiver[Delivery]):
             self._client.commit(asynchronous=False)
 
     def _dead_letter(self, delivery: Delivery, reason: str, *, with_value: bool = True) -> Sending:
-        now = datetime.now(UTC).isoformat(timespec="seconds")
-        headers = {REASON: reason, QUEUE: self._queue.name, DEAD_AT: now}
+        headers = dead_letter_headers(reason, self._queue.name)
         record = copy_of(delivery, headers, with_value=with_value)
         return Sending(uuid4(), self._queue.dead_letter_queue, record)
 

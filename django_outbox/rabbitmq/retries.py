@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from datetime import UTC, datetime, timedelta
+from collections.abc import Mapping
+from datetime import timedelta
 from time import monotonic
 from typing import Final
 from uuid import UUID, uuid4
@@ -17,13 +18,11 @@ from django_outbox.amqp import BUCKETS, OWN_PREFIX, is_brokers
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import (
     ATTEMPTS,
-    DEAD_AT,
     EXCHANGE,
     POISON,
-    QUEUE,
-    REASON,
     ROUTING_KEY,
     STILL_TO_WAIT,
+    dead_letter_headers,
 )
 from django_outbox.consumers.receiver import log_given_up
 from django_outbox.logs import messages_in_words
@@ -78,8 +77,7 @@ class Republisher:
     def dead_letter(self, delivery: Delivery, reason: str) -> None:
         """Give it up: into the dead-letter queue, with the reason in its headers."""
         log_given_up(delivery.properties.message_id, delivery.queue, reason)
-        now = datetime.now(UTC).isoformat(timespec="seconds")
-        headers: dict[str, str | int] = {REASON: reason, QUEUE: delivery.queue, DEAD_AT: now}
+        headers = dead_letter_headers(reason, delivery.queue)
         key = self._topology.work_queue(delivery.queue).name
         exchange = self._topology.dead_letter_exchange
         self._republish(delivery, copy_of(delivery, exchange, key, headers))
@@ -144,14 +142,14 @@ def copy_of(
     delivery: Delivery,
     exchange: str,
     routing_key: str,
-    headers: dict[str, str | int],
+    added: Mapping[str, str | int],
     expiration: str = "",
 ) -> Outgoing:
     """A copy of a received message, with these headers in place of the broker's and of our own."""
     first_exchange = delivery.headers.get(EXCHANGE)
     if not isinstance(first_exchange, str):
         first_exchange = delivery.exchange
-    headers |= {ROUTING_KEY: first_routing_key(delivery), EXCHANGE: first_exchange}
+    headers = {**added, ROUTING_KEY: first_routing_key(delivery), EXCHANGE: first_exchange}
     # Without the broker's own headers: with x-death kept, it takes the second round through a wait
     # queue for a cycle and drops the message.
     properties = delivery.properties.copied(
