@@ -176,14 +176,13 @@ class Receiver(ABC, Generic[D]):
     def flush(self) -> None:
         """Tell the broker now of all that is settled: the next attempt may end the process."""
 
+    @abstractmethod
     def lane_of(self, delivery: D) -> Hashable | None:
         """The delivery's lane: deliveries of one lane are settled in order. None: it is unordered."""
-        return None
 
+    @abstractmethod
     def defer(self, received: Received[D]) -> None:
         """Have a delivery wait for the rest of its retry delay."""
-        delivery = received.delivery
-        self.wait(delivery, received.remaining_delay, partial(self.handle, [delivery]))
 
     def resume(self, delivery: D) -> None:
         """Resume the delivery's lane, which waits no longer."""
