@@ -39,9 +39,8 @@ PERSISTENT: Final = 2
 #: What the routing keys of Debezium's heartbeats begin with. They go to the exchange of the events.
 DEBEZIUM_HEARTBEAT_PREFIX: Final = "__debezium-heartbeat."
 
-_BROKER_NAMES: Final = frozenset(
-    {"CC", "BCC"}
-)  # sender-selected distribution: they change the route
+#: Sender-selected distribution: they change the route.
+_BROKER_NAMES: Final = frozenset({"CC", "BCC"})
 _BROKER_PREFIXES: Final = (
     "x-death",
     "x-first-death-",

@@ -453,9 +453,8 @@ def _time(text: str | None) -> datetime | None:
     last = _LEAP_SECOND.sub("59", written)
     try:
         time = datetime.fromisoformat(last)
-        if (
-            last != written
-        ):  # no clock of ours has a leap second: it is the beginning of the next one
+        # No clock of ours has a leap second: it is the beginning of the next one.
+        if last != written:
             time += timedelta(seconds=1)
     except (ValueError, OverflowError):
         raise MalformedMessage("time", "is not an RFC 3339 time") from None

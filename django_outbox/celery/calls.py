@@ -48,7 +48,7 @@ ORDER_KEY: Final = "outbox-order-key"
 
 #: The relay itself, where beat runs it: a row would wait for the relay that it is to start.
 _OWN_TASKS: Final = "django_outbox.tasks.*"
-_is_sent_by_celery: ContextVar[bool] = ContextVar("django_outbox_call_left_alone", default=False)
+_is_sent_by_celery: ContextVar[bool] = ContextVar("django_outbox_sent_by_celery", default=False)
 
 
 @contextmanager

@@ -272,9 +272,8 @@ class AttemptRecord:
             with database.rolled_back():
                 database.insert_new(consumer.name, [row])
         except (DatabaseError, MessageInProgress):
-            return (
-                True  # also where nobody can tell: the database is away, or SQLite's file is locked
-            )
+            # Also where nobody can tell: the database is away, or SQLite's file is locked.
+            return True
         return False
 
     def _is_processed(self, consumer: Consumer) -> bool:

@@ -368,7 +368,7 @@ def _fresh_copy(delivery: Delivery, exchange: str, routing_key: str) -> Outgoing
     """The message as it was before its first attempt."""
     death = _death_of(delivery.headers)
     if keys := death.get("routing-keys"):
-        # RabbitMQ has set it aside itself, under the name of its queue.
+        # RabbitMQ has dead-lettered it itself, under the name of its queue.
         first = text_of(death.get("exchange")), text_of(keys[0])
         delivery = delivery._replace(exchange=first[0], routing_key=first[1])
     headers: dict[str, str | int] = {}
@@ -376,5 +376,5 @@ def _fresh_copy(delivery: Delivery, exchange: str, routing_key: str) -> Outgoing
         headers["retries"] = 0
     aggregate_id = text_of(delivery.headers.get(PARTITION_HEADER))
     if aggregate_id and delivery.headers.keys().isdisjoint(BUCKETS):
-        headers[bucket_of(aggregate_id)] = 1  # an earlier version has published it, or set it aside
+        headers[bucket_of(aggregate_id)] = 1  # an earlier version has published or copied it
     return copy_of(delivery, exchange, routing_key, headers)
