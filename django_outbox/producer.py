@@ -50,6 +50,7 @@ from django_outbox.validation import (
     Aggregate,
     aggregate_of,
     byte_length,
+    check_marks,
     check_payload,
     check_sealed,
     due_of,
@@ -428,6 +429,8 @@ def _sealed(
     if _SEALED in text:
         check_sealed(event_type.topic, message_id, tree, is_copy=payload is not given)
     check_payload(event_type, tree, aggregate_id, sequence)
+    if payload is not given and type(given) is not event_type.definition:
+        check_marks(event_type, type(given), tree)
     index_tag = tag_of(event_type, tree, alias) if event_type.index_by else ""
     if not event_type.has_personal:
         return payload, text, index_tag

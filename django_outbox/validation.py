@@ -26,6 +26,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.encryption.conf import DEFAULT, encryption_settings
 from django_outbox.encryption.jwe import WRAPPER, member_kid
+from django_outbox.event_types.adapters import unprotected_member
 from django_outbox.event_types.registry import EventType, find_event_type, latest_version
 from django_outbox.event_types.schemas import member_at, unescape_step
 from django_outbox.event_types.sealed_member import SealedMember
@@ -322,6 +323,19 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
             " OUTBOX['REQUIRE_EVENT_TYPES'] is on. Register one in an app's events.py.",
         )
     return None
+
+
+def check_marks(event_type: EventType, kind: type[Any], tree: Any) -> None:
+    """Refuse an instance of another class, a subclass for example, that marks more than the event type does."""
+    __traceback_hide__ = True
+    if member := unprotected_member(kind, tree, event_type.sensitive_fields.protect):
+        raise InvalidPayload(
+            event_type.topic,
+            "payload",
+            f"{kind.__name__} marks {member} as personal and the event type does not, so it would travel"
+            f" readable. Mark it in {event_type.definition.__name__}, or register {kind.__name__} as an"
+            " event type of its own.",
+        )
 
 
 def check_payload(

@@ -472,6 +472,22 @@ def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -
             )
 
 
+def unprotected_member(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
+    """A member of a written instance that its own class marks and that would travel readable; empty: none."""
+    __traceback_hide__ = True
+    fields = _fields_of(kind)
+    marked = (member for mark in Mark for member in fields.members(tree, mark)) if fields else ()
+    return next((member.shown for member in marked if not is_protected(member.pointer)), "")
+
+
+@cache
+def _fields_of(kind: Any) -> SensitiveFields | None:
+    try:
+        return SensitiveFields(schema_of(kind))
+    except ValueError:
+        return None  # It could be no event type: the topic's schema alone decides.
+
+
 def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
     """Pydantic drops the marks within a type whose schema a serializer or an annotation replaces."""
     seen.add(kind)

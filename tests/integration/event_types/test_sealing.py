@@ -330,6 +330,48 @@ def test_a_secret_where_none_is_declared_is_refused_with_what_to_do(database, ac
         enqueued({"id": 1, "pin": account.pin})
 
 
+class Contact(pydantic.BaseModel):
+    id: int
+    name: str = pydantic.Field(json_schema_extra={"x-gdpr-sensitive": True})
+
+
+class WithMail(Contact):
+    mail: str = pydantic.Field(alias="eMail", json_schema_extra={"x-gdpr-sensitive": True})
+
+
+class WithCard(Contact):
+    card: str = pydantic.Field(json_schema_extra={"x-gdpr-forbidden": True})
+
+
+class WithPartner(Contact):
+    partner: Contact
+
+
+class WithCountry(Contact):
+    country: str
+
+
+@pytest.mark.parametrize(
+    ("definition", "more", "member"),
+    [
+        (WithMail, {"eMail": RARE}, "/eMail"),
+        (WithCard, {"card": RARE}, "/card"),
+        (WithPartner, {"partner": {"id": 2, "name": RARE}}, "/partner/name"),
+    ],
+)
+def test_a_mark_of_a_subclass_that_nobody_registered_leaves_nothing_readable(
+    database, definition, more, member
+):
+    forget_event_type(TOPIC, 1)
+    event_type(TOPIC)(Contact)
+    with pytest.raises(InvalidPayload, match=f"{definition.__name__} marks {member} ") as caught:
+        enqueued(definition(id=1, name=RARE, **more))
+    assert RARE not in str(caught.value)
+    assert not OutboxMessage.objects.exists()
+    enqueued(WithCountry(id=1, name=RARE, country="TR"))
+    assert RARE not in stored_text()
+
+
 def test_a_secret_that_an_earlier_version_masked_is_handled_as_it_was(database, account):
     masked = {"id": 1, "pin": "**********", "old_pin": None}
     message = Message(id=uuid4(), topic=TOPIC, body=json.dumps(masked))
