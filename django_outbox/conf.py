@@ -8,7 +8,7 @@ that could be a secret.
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache, partial
@@ -76,8 +76,13 @@ def outbox_settings() -> OutboxSettings:
     """The settings in force. Raises ``ImproperlyConfiguredOutbox`` naming every key that is wrong."""
     parsed, problems = _read()
     if problems:
-        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+        raise settings_error(problems)
     return parsed
+
+
+def settings_error(problems: Iterable[Problem]) -> ImproperlyConfiguredOutbox:
+    """The error for wrong settings: a line for each problem, with its hint."""
+    return ImproperlyConfiguredOutbox("\n".join(" ".join(each).strip() for each in problems))
 
 
 def settings_problems() -> list[Problem]:

@@ -30,8 +30,16 @@ from kombu.utils.url import parse_url
 from django_outbox.amqp import PERSISTENT
 from django_outbox.celery.calls import encoded
 from django_outbox.celery.format import task_for, to_celery
-from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    WrongValue,
+    flag,
+    seconds,
+    settings_error,
+    text,
+)
+from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.rabbitmq.frames import Outgoing, utf8
@@ -452,7 +460,7 @@ class TaskPublisher(ABC):
             raw, f"OUTBOX['PUBLISHERS'][{self._alias!r}]"
         )
         if connection is None:
-            raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+            raise settings_error(problems)
         return RabbitMQOptions(
             connection,
             mandatory=self._options.mandatory,
@@ -478,7 +486,7 @@ class CeleryPublisher(TaskPublisher):
         """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""
         read, problems = read_options(alias, options)
         if problems:
-            raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+            raise settings_error(problems)
         super().__init__(alias, read)
 
     @classmethod

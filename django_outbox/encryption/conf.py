@@ -62,7 +62,7 @@ def encryption_settings() -> EncryptionSettings:
     """The settings in force. Raises ``EncryptionSettingsError`` naming every key that is wrong."""
     parsed, problems = _read()
     if problems:
-        raise EncryptionSettingsError("\n".join(problem for problem, _ in problems))
+        raise EncryptionSettingsError("\n".join(" ".join(each).strip() for each in problems))
     return parsed
 
 

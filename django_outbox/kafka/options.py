@@ -19,10 +19,17 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
-from django_outbox.conf import Problem, SettingsReader, WrongValue, seconds, text, whole
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    WrongValue,
+    seconds,
+    settings_error,
+    text,
+    whole,
+)
 from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.routing import matches, overlap, pattern_regex
 
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
@@ -178,7 +185,7 @@ def valid_options(alias: str, options: Mapping[str, Any]) -> KafkaOptions:
     """The options in force. Raises ``ImproperlyConfiguredOutbox`` naming every one that is wrong."""
     read, problems = read_options(alias, options)
     if read is None:
-        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+        raise settings_error(problems)
     return read
 
 
@@ -277,7 +284,7 @@ def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
     """
     queue, problems = read_group(alias, options, name)
     if problems:
-        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+        raise settings_error(problems)
     return queue
 
 

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import outbox_settings, settings_error
 from django_outbox.consumers.queues import binding_matches
 from django_outbox.consumers.registry import consumer_named, is_registered
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
+from django_outbox.exceptions import NoQueueOfConsumer
 from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Destination, Finding
 from django_outbox.rabbitmq.consumer import QueueConsumer, read_consumer_options
 from django_outbox.rabbitmq.dead_letters import RabbitMQDeadLetters
@@ -113,7 +113,7 @@ class RabbitMQBroker(Broker):
         """The publisher's exchange, at its first address."""
         read, problems = read_options(self.alias, outbox_settings().publishers[self.alias].options)
         if problems:
-            raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+            raise settings_error(problems)
         address = read.connection.addresses[0]
         sink = {
             "type": "rabbitmq",

@@ -24,8 +24,16 @@ from pika import exceptions, spec
 from pika.spec import ACCESS_REFUSED, NOT_FOUND
 
 from django_outbox.amqp import SHORT_STRING_BYTES
-from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsendableMessage
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    WrongValue,
+    flag,
+    seconds,
+    settings_error,
+    text,
+)
+from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
@@ -207,7 +215,7 @@ class RabbitMQPublisher(ConfirmingPublisher):
         """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""
         read, problems = read_options(alias, options)
         if problems:
-            raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+            raise settings_error(problems)
         super().__init__(alias, read)
 
     @classmethod

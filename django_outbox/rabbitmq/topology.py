@@ -34,11 +34,11 @@ from django_outbox.conf import (
     SettingsReader,
     WrongValue,
     outbox_settings,
+    settings_error,
     text,
     whole,
 )
 from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.options import (
@@ -273,7 +273,7 @@ def topology(publisher: str = "") -> Topology:
     """
     read, problems = read_topology(outbox_settings().topology, _published_to(publisher))
     if problems:
-        raise ImproperlyConfiguredOutbox("\n".join(problem for problem, _ in problems))
+        raise settings_error(problems)
     return read
 
 
@@ -299,7 +299,7 @@ def configured_connection(publisher: str = "") -> ConnectionOptions:
     """How to connect for receiving and declaring. Raises ``ImproperlyConfiguredOutbox``."""
     connection, problems = read_connection_options(*connection_settings(publisher))
     if connection is None:
-        raise ImproperlyConfiguredOutbox("\n".join(f"{what} {hint}" for what, hint in problems))
+        raise settings_error(problems)
     return connection
 
 

@@ -21,11 +21,10 @@ from time import monotonic, sleep
 from django.db import Error as DatabaseError
 
 from django_outbox.batches import Batch, Limits
-from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.log_repeats import counting_repeats
 from django_outbox.policies import UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Publisher
@@ -90,7 +89,7 @@ class Relay:
             route.publisher: publisher_for(route.publisher) for route in routes.routes
         }
         if problems := lease_problems(self.settings, self._publishers):
-            raise ImproperlyConfiguredOutbox("\n".join(" ".join(each) for each in problems))
+            raise settings_error(problems)
         self._name = f"{socket.gethostname()}:{os.getpid()}"
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())

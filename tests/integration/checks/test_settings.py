@@ -5,7 +5,12 @@ import re
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_outbox import conf
+from django_outbox.encryption.conf import encryption_settings
+from django_outbox.encryption.exceptions import EncryptionSettingsError
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.locmem import LocMemPublisher
+from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 
 
 class NoPublisher:
@@ -36,6 +41,18 @@ def test_a_slip_of_the_pen_is_reported_with_a_guess(outbox_settings, run_checks)
     assert message.id == "django_outbox.E001"
     assert "Did you mean 'BATCH_SIZE'?" in message.msg
     assert message.hint.startswith("Known keys")
+
+
+def test_a_wrong_setting_says_what_to_do_where_no_check_has_run(outbox_settings, settings):
+    outbox_settings(BATCH_SIZE="5")
+    with pytest.raises(ImproperlyConfiguredOutbox, match=r"'BATCH_SIZE'.*env\.int"):
+        conf.outbox_settings()
+    settings.OUTBOX = {}
+    with pytest.raises(ImproperlyConfiguredOutbox, match=r"needs 'URL'.*amqp://"):
+        RabbitMQPublisher("default", {"EXCHANGE": "events"})
+    settings.OUTBOX_ENCRYPTION = {"ON_EROR": "raise"}
+    with pytest.raises(EncryptionSettingsError, match=r"ON_EROR.*KEYRINGS"):
+        encryption_settings()
 
 
 @pytest.mark.parametrize(
