@@ -11,6 +11,7 @@ import inspect
 import os
 import re
 from collections.abc import Callable, Iterator
+from enum import EnumType
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,17 @@ _OPEN_CLASSES = (
     "publishers.base",
 )
 _OPEN_CLASSES += ("testing",)
+
+#: Django 6.0 and later add this attribute to every model.
+_ADDED_BY_DJANGO = {"NotUpdated"}
+
+#: The arguments of a call to an enum. Only Python 3.11 reports them through ``inspect``.
+_ENUM_CALL = {
+    (kind, each.name)
+    for each in list(inspect.signature(EnumType.__call__).parameters.values())[1:]
+    for kind in ("argument", "required")
+    if each.kind is not each.VAR_POSITIONAL and (kind == "argument" or each.name == "value")
+}
 
 #: Modules that users import from, by their documentation, settings, migrations or tests, and what they
 #: take there. Empty: all of ``__all__``, or all that the module defines itself.
@@ -76,7 +88,7 @@ MODULES = {
     "django_outbox.operations.archive": "JsonLinesArchive",
     "django_outbox.operations.requeue": "requeue",
     "django_outbox.producer": "Event enqueue enqueue_many",
-    "django_outbox.publishers.base": "Outcome Publisher Receipt",
+    "django_outbox.publishers.base": "Bounded Outcome Publisher Receipt",
     "django_outbox.publishers.celery": "",
     "django_outbox.publishers.console": "ConsolePublisher",
     "django_outbox.publishers.kafka": "",
@@ -91,12 +103,11 @@ MODULES = {
 }
 
 
-#: Needs Django 6.0. The lines of all other modules are those of the oldest Python and Django, so each of the two
-#: holds and writes its own.
+#: This module needs Django 6.0. Everything else is checked on every supported Django.
 TASKS = "django_outbox.django_tasks"
 HAS_TASKS = django.VERSION >= (6, 0)
 if HAS_TASKS:
-    MODULES = {TASKS: ""}
+    MODULES[TASKS] = ""
 
 
 def surface() -> set[str]:
@@ -106,7 +117,7 @@ def surface() -> set[str]:
         for name in chosen.split() or _names_of(import_module(module)):
             thing = getattr(import_module(module), name)
             lines |= {f"name {module}.{name}", *_details(f"{module}.{name}", thing)}
-    return lines if HAS_TASKS else lines | {*_commands(), *_settings(), *_documented()}
+    return lines | {*_commands(), *_settings(), *_documented()}
 
 
 def _names_of(module: Any) -> list[str]:
@@ -127,14 +138,23 @@ def _details(path: str, thing: Any) -> Iterator[str]:
     """The arguments of what can be called, and the attributes of classes that programs hold."""
     if not callable(thing) or (isinstance(thing, type) and issubclass(thing, BaseException)):
         return
-    yield from _arguments(path, thing)
+    if isinstance(thing, EnumType):
+        yield from (f"attribute {path}.{name}" for name in thing.__members__)
+        yield from (f"{kind} {path}({name})" for kind, name in _ENUM_CALL)
+    else:
+        yield from _arguments(path, thing)
     if not isinstance(thing, type) or not path.removeprefix("django_outbox.").startswith(
         _OPEN_CLASSES
     ):
         return
     for name in dir(thing):
         homes = [home.__module__ for home in thing.__mro__ if name in vars(home)]
-        if name[0] != "_" and homes and homes[0].startswith("django_outbox"):
+        if (
+            name[0] != "_"
+            and name not in _ADDED_BY_DJANGO
+            and homes
+            and homes[0].startswith("django_outbox")
+        ):
             yield f"attribute {path}.{name}"
             if inspect.isfunction(getattr(thing, name)):
                 yield from _arguments(f"{path}.{name}", getattr(thing, name))
@@ -198,7 +218,7 @@ def _documented() -> Iterator[str]:
 
 def recorded() -> set[str]:
     lines = RECORDED.read_text(encoding="utf-8").splitlines()
-    return {line for line in lines if (f" {TASKS}." in line) == HAS_TASKS}
+    return {line for line in lines if HAS_TASKS or f" {TASKS}." not in line}
 
 
 @pytest.fixture(scope="module")
