@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 from django.conf import settings as django_settings
 from django.core.signals import setting_changed
+from django.utils.module_loading import import_string
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.policies import (
@@ -124,13 +125,24 @@ TASK_BACKEND = "django_outbox.django_tasks.OutboxBackend"
 
 
 def task_backends() -> dict[str, Mapping[str, Any]]:
-    """The ``OPTIONS`` of each ``TASK_BACKEND`` in Django's setting ``TASKS``, by alias."""
+    """The ``OPTIONS`` of each ``TASK_BACKEND`` or subclass of it in Django's setting ``TASKS``, by alias."""
     backends = getattr(django_settings, "TASKS", None)
     return {
         alias: params.get("OPTIONS", {})
         for alias, params in (backends.items() if isinstance(backends, Mapping) else ())
-        if isinstance(params, Mapping) and params.get("BACKEND") == TASK_BACKEND
+        if isinstance(params, Mapping) and _is_task_backend(params.get("BACKEND"))
     }
+
+
+def _is_task_backend(path: object) -> bool:
+    if path == TASK_BACKEND:
+        return True
+    try:
+        bases = getattr(import_string(str(path)), "__mro__", ())
+    except ImportError:  # Django reports a backend that cannot be imported.
+        return False
+    # Compared by name, because the class itself cannot be imported before Django 6.0.
+    return any(f"{base.__module__}.{base.__qualname__}" == TASK_BACKEND for base in bases)
 
 
 def task_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
@@ -138,7 +150,14 @@ def task_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
     container = SettingsReader({"OPTIONS": options}, f"TASKS[{alias!r}]")
     reader = container.section("OPTIONS", '{"SEAL": True}')
     seal = reader.read("SEAL", flag, False)
-    reader.find_unknown()
+    # A subclass may have options of its own, but a misspelt SEAL would leave arguments in plaintext.
+    backend = getattr(django_settings, "TASKS", {}).get(alias, {}).get("BACKEND", TASK_BACKEND)
+    own = [
+        key
+        for key in reader.options
+        if not difflib.get_close_matches(str(key).upper(), ["SEAL"], cutoff=0.75)
+    ]
+    reader.find_unknown(() if backend == TASK_BACKEND else own)
     return seal, reader.problems
 
 

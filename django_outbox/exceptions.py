@@ -304,3 +304,14 @@ class ArchiveFailed(OutboxError):
             f"The archive {archive!r} raised {type(error).__name__} for {count:,} messages. They were not"
             " deleted; the next pruning tries again."
         )
+
+
+def is_interrupt(error: BaseException) -> bool:
+    """Return whether the error is a ``KeyboardInterrupt``, or an exception group that contains one.
+
+    Workers let only that one through. Any other exception from a project's code, including ``SystemExit``
+    and ``asyncio.CancelledError``, is a failure of that code and must not end the process.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return error.subgroup(KeyboardInterrupt) is not None
+    return isinstance(error, KeyboardInterrupt)

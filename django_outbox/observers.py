@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_outbox.amqp import headers_problem
+from django_outbox.exceptions import is_interrupt
 from django_outbox.messages import HeaderValue, Message
 
 if TYPE_CHECKING:
@@ -129,7 +130,7 @@ def _around(method: str, about: Publishing | Consuming) -> Iterator[None]:
             try:
                 context: AbstractContextManager[object] = getattr(observer, method)(about)
                 context.__enter__()
-            except Exception as error:
+            except BaseException as error:
                 _log(observer, error)
             else:
                 stack.push(partial(_exit, observer, context))
@@ -145,12 +146,14 @@ def _exit(
 ) -> None:
     try:
         context.__exit__(kind, raised, traceback)
-    except Exception as error:
+    except BaseException as error:
         if error is not raised:
             _log(observer, error)
 
 
-def _log(observer: Observer, error: Exception) -> None:
+def _log(observer: Observer, error: BaseException) -> None:
+    if is_interrupt(error):
+        raise error
     # The class alone: an error's text may hold values of the message.
     logger.error(
         "%s raised %s; the message passes without it.",

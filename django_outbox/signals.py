@@ -14,7 +14,8 @@ from datetime import timedelta
 from django.dispatch import Signal
 
 from django_outbox.batches import Claimed, Dead, Retry
-from django_outbox.logs import messages_in_words
+from django_outbox.exceptions import is_interrupt
+from django_outbox.logs import class_name, messages_in_words, where_raised
 from django_outbox.messages import Message
 
 logger = logging.getLogger("django_outbox.relay")
@@ -48,6 +49,21 @@ messages_pruned = Signal()
 _NAMED = 5
 
 
+def notify(signal: Signal, sender: object = None, **arguments: object) -> None:
+    """Send a signal from a worker, and log what ``send_robust`` lets through, such as ``SystemExit``."""
+    try:
+        signal.send_robust(sender, **arguments)
+    except BaseException as error:
+        if is_interrupt(error):
+            raise
+        logger.error(
+            "A signal receiver raised %s. The receivers after it were not called.\n%s",
+            class_name(error),
+            where_raised(error),
+            extra={"event": "signal_receiver_failed", "error": class_name(error)},
+        )
+
+
 def send_message_published(messages: Sequence[Message]) -> None:
     """Log and send that these messages are published."""
     logger.debug(
@@ -55,7 +71,7 @@ def send_message_published(messages: Sequence[Message]) -> None:
         messages_in_words(len(messages)),
         extra={"event": "message_published", "count": len(messages)},
     )
-    message_published.send_robust(sender=None, messages=list(messages))
+    notify(message_published, messages=list(messages))
 
 
 def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
@@ -69,8 +85,8 @@ def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
             extra={"event": "message_failed", **fields},
         )
     for claimed, settlement in failed:
-        message_failed.send_robust(
-            sender=None,
+        notify(
+            message_failed,
             message=claimed.message,
             attempts=max(claimed.charged, 1),
             reason=settlement.reason,
@@ -90,8 +106,8 @@ def send_message_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
             extra={"event": "message_dead", **fields},
         )
     for claimed, settlement in dead:
-        message_dead.send_robust(
-            sender=None,
+        notify(
+            message_dead,
             message=claimed.message,
             attempts=claimed.attempts,
             reason=settlement.reason,
@@ -108,9 +124,7 @@ def send_lease_lost(messages: Sequence[Message]) -> None:
         _named(messages),
         extra={"event": "lease_lost", "count": len(messages)},
     )
-    lease_lost.send_robust(
-        sender=None, count=len(messages), message_ids=[message.id for message in messages]
-    )
+    notify(lease_lost, count=len(messages), message_ids=[message.id for message in messages])
 
 
 def send_breaker_opened(publisher: str, reason: str) -> None:
@@ -121,7 +135,7 @@ def send_breaker_opened(publisher: str, reason: str) -> None:
         reason,
         extra={"event": "breaker_opened", "publisher": publisher, "reason": reason},
     )
-    breaker_opened.send_robust(sender=None, publisher=publisher, reason=reason)
+    notify(breaker_opened, publisher=publisher, reason=reason)
 
 
 def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
@@ -133,7 +147,7 @@ def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
         seconds,
         extra={"event": "breaker_closed", "publisher": publisher, "open_for": seconds},
     )
-    breaker_closed.send_robust(sender=None, publisher=publisher, open_for=open_for)
+    notify(breaker_closed, publisher=publisher, open_for=open_for)
 
 
 def send_messages_pruned(deleted: Mapping[str, int]) -> None:
@@ -146,7 +160,7 @@ def send_messages_pruned(deleted: Mapping[str, int]) -> None:
             kinds,
             extra={"event": "messages_pruned", "count": total, "deleted": dict(deleted)},
         )
-    messages_pruned.send_robust(sender=None, deleted=dict(deleted))
+    notify(messages_pruned, deleted=dict(deleted))
 
 
 def _by_topic_and_reason(

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import threading
 import time
+from asyncio import CancelledError
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -52,11 +53,13 @@ from django_outbox.consumers.policy import (
 from django_outbox.consumers.receiver import refuse_too_large
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases.errors import is_retryable, lost_connection
+from django_outbox.encryption.exceptions import provider_outage
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     MalformedMessage,
     PostponeMessage,
     RejectMessage,
+    is_interrupt,
 )
 from django_outbox.log_repeats import counting_repeats
 from django_outbox.logs import class_name
@@ -433,6 +436,11 @@ class ConsumerMixin:
             if threading.current_thread() is threading.main_thread():
                 raise
             return Failed(Failure.RAISED, "SystemExit")
+        except (CancelledError, GeneratorExit, BaseExceptionGroup) as error:
+            # Not every BaseException: gevent and eventlet stop a task with exceptions of their own.
+            if isinstance(error, Exception) or is_interrupt(error):
+                raise
+            return Failed(Failure.RAISED, class_name(error))
         finally:
             self._check_prefetch(time.monotonic() - began)
 
@@ -586,11 +594,13 @@ def _prefetch(fetched: int, timeout: float) -> Prefetch:
 def _is_no_failed_attempt(error: object) -> bool:
     """Whether Celery is not to count the error as a failed attempt, as ``autoretry_for=(Exception,)`` would.
 
-    The handler has decided, a database went away, or it took the transaction back.
+    The handler has decided, a database or a key provider is down, or the database took the transaction back.
     """
     if isinstance(error, RejectMessage | PostponeMessage):
         return True
-    return isinstance(error, BaseException) and (lost_connection(error) or is_retryable(error))
+    return isinstance(error, BaseException) and (
+        lost_connection(error) or is_retryable(error) or provider_outage(error) is not None
+    )
 
 
 def _seconds_until(eta: datetime) -> float:

@@ -20,6 +20,7 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.inbox import (
     InboxTable,
     advance_all,
@@ -50,13 +51,13 @@ from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import lost_connection
 from django_outbox.event_types.reading import read_message
-from django_outbox.exceptions import MessageInProgress
+from django_outbox.exceptions import MessageInProgress, is_interrupt
 from django_outbox.logs import class_name, raised_at, where_raised
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
 from django_outbox.observers import Consuming, consuming
 from django_outbox.policies import RetryPolicy
-from django_outbox.signals import consumer_failed
+from django_outbox.signals import consumer_failed, notify
 
 logger = logging.getLogger("django_outbox.consumers")
 
@@ -64,7 +65,8 @@ logger = logging.getLogger("django_outbox.consumers")
 def deliver(consumer: Consumer, message: Message) -> Disposition:
     """Process the message and decide what its receiver does with the delivery.
 
-    Raises nothing that the handler raises. When this returns, the effect is committed or rolled back.
+    Raises nothing that the handler raises, except ``KeyboardInterrupt``. When this returns,
+    the effect is committed or rolled back.
     """
     return dispose(consumer, message, attempt(consumer, message))
 
@@ -88,7 +90,9 @@ def attempt(consumer: Consumer, message: Message) -> Result:
     """Process the message once. What the handler raises is reported: see ``report_failure``."""
     try:
         return process_once(consumer, message)
-    except Exception as error:
+    except BaseException as error:
+        if is_interrupt(error):
+            raise
         failed = failure_of(error, inbox_alias(consumer))
         report_failure(consumer, message, error, failed)
         return failed
@@ -155,7 +159,9 @@ def retry_policy(consumer: Consumer) -> RetryPolicy:
     return replace(policy, max_attempts=consumer.max_attempts)
 
 
-def report_failure(consumer: Consumer, message: Message, error: Exception, failed: Failed) -> None:
+def report_failure(
+    consumer: Consumer, message: Message, error: BaseException, failed: Failed
+) -> None:
     """Log what a handler raised, without its text, and send ``signals.consumer_failed``."""
     is_unexpected = failed.failure is Failure.RAISED
     logger.warning(
@@ -174,9 +180,7 @@ def report_failure(consumer: Consumer, message: Message, error: Exception, faile
             raised_at=raised_at(error),
         ),
     )
-    consumer_failed.send_robust(
-        sender=None, consumer=consumer, message=message, error=error, failed=failed
-    )
+    notify(consumer_failed, consumer=consumer, message=message, error=error, failed=failed)
 
 
 def _extra(event: str, consumer: Consumer, message: Message, **more: str) -> dict[str, Any]:
@@ -318,7 +322,7 @@ class AttemptRecord:
 _SHORT_LOCK_TIMEOUT = 0.1
 
 #: Told of each message at fault, with what was raised and what that means.
-OnFailure: TypeAlias = Callable[[Message, Exception, Failed], object]
+OnFailure: TypeAlias = Callable[[Message, BaseException, Failed], object]
 
 
 def process_batch(
@@ -341,7 +345,9 @@ def process_batch(
     for position, message in enumerate(messages):
         try:
             readable.append(_BatchItem(position, message, declared))
-        except Exception as error:
+        except BaseException as error:
+            if is_interrupt(error):
+                raise
             if in_order:
                 batch.process_all(readable)
                 readable = []
@@ -378,7 +384,7 @@ class _Batch:
         self._outage: Failed | None = None
         self._lock_timeout = INBOX_LOCK_TIMEOUT
 
-    def fail(self, position: int, message: Message, error: Exception) -> None:
+    def fail(self, position: int, message: Message, error: BaseException) -> None:
         """Note what one message's error means, and tell of it."""
         self.results[position] = failed = failure_of(error, self.alias)
         self._on_failure(message, error, failed)
@@ -406,7 +412,9 @@ class _Batch:
                 results = self.database.retrying(lambda: self._in_one_transaction(received))
                 work.processed = [results[each.position] for each in received]
             self.results |= results
-        except Exception as error:
+        except BaseException as error:
+            if is_interrupt(error):
+                raise
             failed = failure_of(error, self.alias)
             if failed.failure is Failure.UNAVAILABLE:
                 self._outage = failed
@@ -422,8 +430,9 @@ class _Batch:
 
     def _in_one_transaction(self, received: Sequence[_BatchItem]) -> dict[int, Processed]:
         handled: list[Message] = []
+        messages = [each.message for each in received]
         try:
-            with self.database.atomic():
+            with effect_transaction(self.database, self.declared.name, messages):
                 new = self._insert(received)
                 fresh = self._advance(new)
                 if fresh:

@@ -21,12 +21,13 @@ from django.db import connections, router
 from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
 from django_outbox.context import HandlingContext, context, fitted
 from django_outbox.databases import Database, database_for
 from django_outbox.databases.errors import is_locked_file, lost_connection
-from django_outbox.encryption.exceptions import UnknownKey
+from django_outbox.encryption.exceptions import UnknownKey, provider_outage
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
     InvalidReceivedPayload,
@@ -55,6 +56,7 @@ def process_once(
     again later. What the handler raises is raised on, after the rollback; the caller's own
     transaction stays usable. A transaction that the database itself took back, by a deadlock for
     example, is run again a few times before that is raised; not inside one of the caller.
+    An error in an ``on_commit`` callback is logged and not raised, because the effect is committed.
 
     ``handler`` stands in for the declared one; with it, any string is a name of a consumer.
     Raises ``UnknownConsumer`` for a name without a handler, ``MalformedMessage`` for a message that
@@ -86,7 +88,7 @@ def _process_in_transaction(
 ) -> Processed:
     has_returned = False
     try:
-        with database.atomic():
+        with effect_transaction(database, declared.name, [message]):
             if not database.insert_new(declared.name, (row,)):
                 return Processed.DUPLICATE
             if declared.drop_stale:
@@ -373,12 +375,12 @@ _MAX_COUNTED = 10_000
 _lost_connections: Counter[tuple[str, UUID]] = Counter()
 
 
-def failure_of(error: Exception, alias: str) -> Failed:
+def failure_of(error: BaseException, alias: str) -> Failed:
     """Why the message was not processed. ``alias`` is the consumer's database.
 
     The reason is the class's name, or the text of an error of ours that holds no value. A connection
     that was lost, to this database or another, is an outage however soon the database answers again,
-    and whatever the handler has made of the error.
+    and whatever the handler has made of the error. An unreachable key provider is an outage too.
     """
     match error:
         case UnknownSchemaVersion():
@@ -393,6 +395,8 @@ def failure_of(error: Exception, alias: str) -> Failed:
             return Failed(Failure.POSTPONED, error.reason, error.delay)
         case UnknownKey():
             return Failed(Failure.RAISED, f"{class_name(error)}: key {error.kid!r} {error.reason}")
+        case _ if unreachable := provider_outage(error):
+            return Failed(Failure.UNAVAILABLE, f"the keys of {unreachable.place!r} are unreachable")
         case _ if lost_connection(error):
             _close_broken()
             return Failed(Failure.UNAVAILABLE, "the connection to a database was lost")

@@ -43,7 +43,7 @@ class Failure(Enum):
     POSTPONED = auto()
     """The handler asked for a later time."""
     UNAVAILABLE = auto()
-    """The consumer's database is away: no fault of the message."""
+    """A database or a key provider is down, which is not the message's fault."""
     REJECTED = auto()
     """The handler said that no retry will help."""
     MALFORMED = auto()
@@ -92,7 +92,7 @@ class Postpone:
     delay: timedelta
     reason: str
     is_outage: bool = False
-    """Whether a database was away. While it is, other messages would fail as well."""
+    """Whether a database or a key provider was down. While it is, other messages would fail as well."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ from django_outbox.databases import database_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage
 from django_outbox.messages import Message, json_fault, read_json
 from django_outbox.policies import retry_delay
-from django_outbox.signals import message_unwanted
+from django_outbox.signals import message_unwanted, notify
 
 logger = logging.getLogger("django_outbox.consumers")
 
@@ -410,7 +410,7 @@ class Receiver(ABC, Generic[D]):
         if queue.acknowledges_unwanted and not is_wanted:
             # Not HANDLED: no handler ran, so Kafka's next record may still be what ended the last process.
             self.settle(received.delivery, Ack(Processed.DUPLICATE), message.attempt)
-            message_unwanted.send_robust(sender=None, queue=queue.name, message=message)
+            notify(message_unwanted, queue=queue.name, message=message)
         else:
             self._carry_out(received, dispose_unknown(message, is_ordered=queue.is_ordered))
 

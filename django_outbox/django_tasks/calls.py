@@ -37,14 +37,16 @@ from django_outbox.consumers.registry import (
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
-from django_outbox.exceptions import MessageInProgress, OutboxError
+from django_outbox.exceptions import MessageInProgress, OutboxError, is_interrupt
 from django_outbox.logs import class_name, where_raised
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
 from django_outbox.producer import enqueue, uuid7
 from django_outbox.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.signals import notify
 from django_outbox.validation import json_text
 
 P = ParamSpec("P")
@@ -106,7 +108,8 @@ def _alias() -> str:
 
 def _status(message: OutboxMessage, run: TaskRun | None) -> TaskResultStatus:
     """A relay that runs tasks itself gives up on the message; a broker's consumer, on the run."""
-    if run is not None and run.status == TaskResultStatus.SUCCESSFUL:
+    # A return value is stored only in the commit of a task that succeeded, so it outranks the status column.
+    if run and (run.status == TaskResultStatus.SUCCESSFUL or run.return_value is not None):
         return TaskResultStatus.SUCCESSFUL
     if message.status in (Status.DEAD, Status.DISCARDED):
         return TaskResultStatus.FAILED
@@ -206,24 +209,39 @@ def register_consumer() -> None:
 def run_task(message: Message) -> None:
     """Run the task that the message calls, and store its result."""
     __traceback_hide__ = True
+    _require_key_provider(message)
     run = _begin(message)
     if run is None:
         return
     error: BaseException | None = None
     try:
         is_finished = _attempt(message, run)
-    except (Exception, SystemExit) as raised:
-        error, failed = raised, _failure_of(raised)
+    except BaseException as raised:
+        if is_interrupt(raised):
+            raise
+        error, failed = raised, failure_of(raised, _alias())
         is_finished = _is_given_up(message, failed)
         with suppress(DatabaseError):  # the attempt's own error is to be told
             _note_error(run, raised, failed, is_final=is_finished)
     # Not while the exception is being handled: Django's own receiver would log its text, which may hold values.
     if is_finished:
         _send_task_finished(message, run)
-    if isinstance(error, SystemExit):
-        raise RuntimeError("the task has called sys.exit()") from error
     if error is not None:
         raise error
+
+
+def _require_key_provider(message: Message) -> None:
+    """Raise if the arguments are encrypted and the key provider is down, before a run is recorded.
+
+    Any other problem with the keys is left to the attempt, which stores it in the result.
+    """
+    __traceback_hide__ = True
+    if isinstance(message.payload, dict) and is_wrapper(message.payload.get("arguments")):
+        try:
+            keyring()
+        except EncryptionError as error:
+            if provider_outage(error):
+                raise
 
 
 def give_up(message: Message, reason: str) -> None:
@@ -282,7 +300,7 @@ def _attempt(message: Message, run: TaskRun) -> bool:
     """Call the task, and store what it returns. False: another worker has done it meanwhile."""
     __traceback_hide__ = True
     result = _result_of(message, run)
-    signals.task_started.send_robust(type(result.task.get_backend()), task_result=result)
+    notify(signals.task_started, type(result.task.get_backend()), task_result=result)
     if not getattr(result.task.func, "django_outbox_non_atomic", False):
         in_transaction = replace(
             consumer_named(CONSUMER),
@@ -297,7 +315,7 @@ def _attempt(message: Message, run: TaskRun) -> bool:
         raise
     except Exception as error:
         # What it returned cannot be stored. Another attempt would do its work once more.
-        _note_error(run, error, _failure_of(error), is_final=True)
+        _note_error(run, error, failure_of(error, _alias()), is_final=True)
     return True
 
 
@@ -318,12 +336,6 @@ def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
     run.save(update_fields=["status", "finished_at", "return_value"])
 
 
-def _failure_of(error: BaseException) -> Failed:
-    if isinstance(error, Exception):
-        return failure_of(error, _alias())
-    return Failed(Failure.RAISED, class_name(error))
-
-
 def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:
     """Store the error without its text, which may hold values, and whether another attempt follows."""
     kind = type(error)
@@ -333,8 +345,12 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
     now: Any = DatabaseNow()
     run.status = TaskResultStatus.FAILED if is_final else TaskResultStatus.READY
-    run.finished_at = now if is_final else None
-    run.save(update_fields=["status", "finished_at", "errors"])
+    # The task may have succeeded nevertheless: in another worker, or in a commit whose answer was lost.
+    runs = TaskRun.objects.using(_alias()).filter(pk=run.pk)
+    runs.exclude(status=TaskResultStatus.SUCCESSFUL).update(
+        status=run.status, finished_at=now if is_final else None, errors=run.errors
+    )
+    run.refresh_from_db()
 
 
 def _is_given_up(message: Message, failed: Failed) -> bool:
@@ -352,7 +368,7 @@ def _send_task_finished(message: Message, run: TaskRun) -> None:
     # There is no result where the task cannot be imported or its key is missing.
     with suppress(Exception):
         result = _result_of(message, run)
-        signals.task_finished.send_robust(type(result.task.get_backend()), task_result=result)
+        notify(signals.task_finished, type(result.task.get_backend()), task_result=result)
 
 
 def _result_of(message: Message, run: TaskRun) -> TaskResult[..., Any]:

@@ -57,6 +57,29 @@ class KeyringError(EncryptionError):
         super().__init__(reason, **where)
         self.cause = cause
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return *super().__reduce__(), {"cause": self.cause}
+
+
+def provider_outage(error: BaseException) -> KeyringError | None:
+    """Return the error of an unreachable key provider that led to this error, or None.
+
+    The error may have been wrapped in another exception, or in an exception group.
+    """
+    seen: set[int] = set()
+    left = [error]
+    while left:
+        each = left.pop()
+        if isinstance(each, KeyringError) and each.cause == "unreachable":
+            return each
+        if id(each) not in seen:
+            seen.add(id(each))
+            if (cause := each.__cause__ or each.__context__) is not None:
+                left.append(cause)
+            if isinstance(each, BaseExceptionGroup):
+                left.extend(each.exceptions)
+    return None
+
 
 class WrongKey(EncryptionError):
     """This key is not the one that was known under its id before. Nothing was written."""

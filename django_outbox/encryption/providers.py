@@ -28,8 +28,8 @@ class KeyProvider(Protocol):
 
     Made from the options beside ``BACKEND`` in ``OUTBOX_ENCRYPTION["KEYRINGS"]``, as keyword
     arguments in lower case. ``load`` may be called from any thread, never from two at once for the
-    same ring. It raises ``KeyringError`` when the keys it finds are no ring; any other exception is
-    reported as the ring being out of reach.
+    same ring. It raises ``KeyringError`` when the keys it finds are no ring; any other exception means
+    that the provider is unreachable. That is an outage: messages wait for it, and no attempt is counted.
     """
 
     #: Whether loading is cheap and needs no network: then the system checks look at the ring too.
@@ -181,7 +181,7 @@ def _ask(provider: object, load: Callable[[str], Loaded], name: str) -> Loaded:
     except Exception as error:
         # The provider's error text may hold keys, and checks and logs would repeat it.
         raise KeyringError(
-            f"is out of reach: {type(provider).__name__} raised {type(error).__name__}.",
+            f"could not be loaded: its provider {type(provider).__name__} raised {type(error).__name__}.",
             cause="unreachable",
             place=name,
         ) from error.with_traceback(None)

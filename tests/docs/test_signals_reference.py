@@ -33,7 +33,10 @@ def sent() -> dict[str, set[str]]:
     for path in (ROOT / "django_outbox").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             match node:
-                case ast.Call(func=ast.Attribute(value=ast.Name(id=name), attr="send_robust")):
+                case (
+                    ast.Call(func=ast.Attribute(value=ast.Name(id=name), attr="send_robust"))
+                    | ast.Call(func=ast.Name(id="notify"), args=[ast.Name(id=name)])
+                ) if name != "signal":  # the parameter of notify() itself
                     given = {keyword.arg or "**" for keyword in node.keywords} - {"sender"}
                     assert found.setdefault(name, given) == given, f"{name}, {path}"
     return found

@@ -87,12 +87,12 @@ def test_a_handler_can_postpone_a_message(database):
     assert nothing_happened()
 
 
-def test_an_exception_that_ends_the_process_is_not_taken_for_a_failure(database):
+def test_a_keyboard_interrupt_is_not_taken_for_a_failure(database):
     def leave(message: Message) -> None:
         book(message)
-        raise SystemExit(1)
+        raise KeyboardInterrupt
 
-    with pytest.raises(SystemExit):
+    with pytest.raises(KeyboardInterrupt):
         deliver(Consumer(name="ledger", handler=leave), received())
     assert nothing_happened()
 

@@ -16,7 +16,13 @@ LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
 
 if django.VERSION < (6, 0):
     # The environments of tox with newer versions run them.
-    collect_ignore = ["tasks.py", "test_kafka.py", "test_results.py", "test_tasks.py"]
+    collect_ignore = [
+        "tasks.py",
+        "test_isolation.py",
+        "test_kafka.py",
+        "test_results.py",
+        "test_tasks.py",
+    ]
 
 
 @pytest.fixture

@@ -1,0 +1,60 @@
+"""The transaction of a consumer's effect, which tells a failed ``on_commit`` callback from a failed commit."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from django_outbox.databases import Database
+from django_outbox.exceptions import is_interrupt
+from django_outbox.logs import class_name, raised_at, where_raised
+from django_outbox.messages import Message
+
+logger = logging.getLogger("django_outbox.consumers")
+
+
+@contextmanager
+def effect_transaction(
+    database: Database, consumer: str, messages: Sequence[Message]
+) -> Iterator[None]:
+    """Open ``atomic()``, and log an error of an ``on_commit`` callback instead of raising it.
+
+    The messages are processed by then, and a retry would skip them as duplicates. Inside a transaction of the
+    caller, the callbacks run at the caller's commit and are not affected.
+    """
+    is_outermost = not database.is_in_transaction
+    is_committed = False
+
+    def note_commit() -> None:
+        nonlocal is_committed
+        is_committed = True
+
+    try:
+        with database.atomic():
+            if is_outermost:
+                # Callbacks run in the order of their registration, so this one precedes the handler's.
+                database.connection.on_commit(note_commit)
+            yield
+    except BaseException as error:
+        if not is_committed or is_interrupt(error):
+            raise
+        logger.error(
+            "%s: %s (%r) is processed, but an on_commit callback raised %s. Neither that callback nor the"
+            " ones after it are retried.\n%s",
+            consumer,
+            messages[0].id
+            if len(messages) == 1
+            else f"the batch that starts with {messages[0].id}",
+            messages[0].topic,
+            class_name(error),
+            where_raised(error),
+            extra={
+                "event": "on_commit_failed",
+                "consumer": consumer,
+                "message_id": str(messages[0].id),
+                "topic": messages[0].topic,
+                "error": class_name(error),
+                "raised_at": raised_at(error),
+            },
+        )

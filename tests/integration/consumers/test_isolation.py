@@ -1,0 +1,164 @@
+"""Whatever a project's code raises affects only its own message, and an outage counts no attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from dataclasses import replace
+
+import pytest
+from celery import Celery
+from celery.exceptions import Retry
+from django.db import transaction
+
+from django_outbox.celery.format import to_celery
+from django_outbox.consumers import Consumer, Processed
+from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.consumers.delivery import deliver, deliver_batch
+from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import KeyringError, provider_outage
+from django_outbox.exceptions import RejectMessage
+from django_outbox.messages import read_json
+from django_outbox.signals import consumer_failed
+from tests.conftest import WITH_MONGODB
+from tests.support.key_service import key_provider_down
+from tests.support.messages import received
+
+HANDLED = Ack(Processed.HANDLED)
+ESCAPING = [
+    SystemExit(1),
+    GeneratorExit(),
+    asyncio.CancelledError(),
+    BaseExceptionGroup("tasks", [asyncio.CancelledError(), ValueError()]),
+]
+
+
+def kind(error):
+    return type(error).__name__
+
+
+def throw(error):
+    raise error
+
+
+def ledger(handler, **options):
+    return Consumer(name="ledger", handler=handler, **options)
+
+
+def events(caplog):
+    return [getattr(record, "event", None) for record in caplog.records]
+
+
+@pytest.mark.parametrize("error", ESCAPING, ids=kind)
+def test_any_exception_of_a_handler_fails_only_its_message(database, error):
+    assert isinstance(deliver(ledger(lambda message: throw(error)), received()), RetryLater)
+    good, bad = received(), received()
+
+    def handle(messages):
+        if bad.id in [each.id for each in messages]:
+            raise error
+
+    first, second = deliver_batch(ledger(handle, batch=10), [bad, good])
+    assert (type(first), second) == (RetryLater, HANDLED)
+
+
+@pytest.mark.parametrize("error", ESCAPING, ids=kind)
+def test_any_exception_of_a_signal_receiver_is_logged(database, error, caplog):
+    def receive(**kwargs):
+        raise error
+
+    consumer_failed.connect(receive)
+    try:
+        assert isinstance(deliver(ledger(lambda message: 1 / 0), received()), RetryLater)
+    finally:
+        consumer_failed.disconnect(receive)
+    assert "signal_receiver_failed" in events(caplog)
+
+
+@pytest.mark.parametrize("error", [ValueError(), RejectMessage("no"), *ESCAPING], ids=kind)
+def test_a_failed_on_commit_callback_does_not_fail_the_committed_message(database, error, caplog):
+    def handle(argument):
+        transaction.on_commit(lambda: throw(error))
+
+    assert deliver(ledger(handle, max_attempts=1), received()) == HANDLED
+    batch = ledger(handle, max_attempts=1, batch=10)
+    assert deliver_batch(batch, [received(), received()]) == [HANDLED, HANDLED]
+    assert events(caplog).count("on_commit_failed") == 2
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_every_database_tells_a_failed_callback_from_a_failed_handler(database):
+    consumer = ledger(lambda message: transaction.on_commit(lambda: 1 / 0), max_attempts=1)
+    message = received()
+    assert deliver(consumer, message) == HANDLED
+    assert deliver(consumer, message) == Ack(Processed.DUPLICATE)
+    assert isinstance(deliver(replace(consumer, handler=lambda _: 1 / 0), received()), GiveUp)
+
+
+def wrapping(argument):
+    try:
+        keyring()
+    except KeyringError as error:
+        raise RuntimeError from error
+
+
+def grouping(argument):
+    try:
+        keyring()
+    except KeyringError as error:
+        caught = error
+    raise ExceptionGroup("tasks", [caught])
+
+
+@pytest.mark.parametrize("handler", [lambda argument: keyring(), wrapping, grouping])
+def test_an_unreachable_key_provider_is_an_outage(database, handler):
+    with key_provider_down():
+        dispositions = [
+            deliver(ledger(handler, max_attempts=1), received()),
+            *deliver_batch(ledger(handler, max_attempts=1, batch=10), [received(), received()]),
+        ]
+    assert [(type(each), each.is_outage) for each in dispositions] == [(Postpone, True)] * 3
+
+
+def test_a_keyring_that_is_not_configured_is_no_outage(database, settings):
+    settings.OUTBOX_ENCRYPTION = {}
+    assert isinstance(deliver(ledger(wrapping, max_attempts=1), received()), GiveUp)
+
+
+def test_an_outage_of_the_key_provider_survives_pickling():
+    with key_provider_down(), pytest.raises(KeyringError) as raised:
+        keyring()
+    assert provider_outage(pickle.loads(pickle.dumps(raised.value)))
+
+
+def call_in_celery(handler, **options):
+    app = Celery("project", broker="memory://", set_as_current=False)
+
+    @app.task(base=ConsumerTask, name="ledger.book", shared=False, max_attempts=1, **options)
+    def book(message):
+        handler(message)
+
+    message = received()
+    event = read_json(to_celery(message, book.name).body)[0][0]
+    book.push_request(id=str(message.id), args=[event], retries=0, called_directly=False)
+    try:
+        book(event)
+    finally:
+        book.pop_request()
+
+
+@pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}], ids=["plain", "auto"])
+def test_celery_counts_no_attempt_while_the_key_provider_is_down(database, monkeypatch, options):
+    monkeypatch.setattr("django_outbox.celery.task._count_repeats", lambda: None)
+    monkeypatch.setattr("django_outbox.celery.task._OUTAGE_TIMEOUT", 0)
+    with key_provider_down(), pytest.raises(Retry) as again:
+        call_in_celery(wrapping, **options)
+    assert again.value.sig.options["retries"] == 0
+
+
+@pytest.mark.parametrize("error", ESCAPING[1:], ids=kind)
+def test_celery_counts_a_cancelled_handler_as_a_failed_attempt(database, monkeypatch, error):
+    monkeypatch.setattr("django_outbox.celery.task._count_repeats", lambda: None)
+    with pytest.raises(RejectMessage, match=kind(error)):
+        call_in_celery(lambda message: throw(error))
