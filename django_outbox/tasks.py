@@ -2,17 +2,33 @@
 
 Both may overlap themselves: leases keep two relays apart, and a second pruner leaves at once.
 Schedules: docs/howto/celery.md.
+
+Other task queues, such as procrastinate, Huey and Dramatiq, import the ``tasks`` module of every installed
+app. This module therefore has to load without Celery, in which case it defines plain functions.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict
-from typing import Any
-
-from celery import shared_task
+from typing import TYPE_CHECKING, Any
 
 from django_outbox.operations.prune import prune as prune_now
 from django_outbox.relay.loop import Relay
+
+
+def _plain_function(**options: Any) -> Callable[[Any], Any]:
+    """Stand in for ``shared_task`` if Celery is not installed."""
+    return lambda function: function
+
+
+try:
+    from celery import shared_task
+except ModuleNotFoundError as error:
+    if error.name != "celery":
+        raise
+    if not TYPE_CHECKING:
+        shared_task = _plain_function
 
 
 @shared_task(name="django_outbox.tasks.relay", ignore_result=True)
