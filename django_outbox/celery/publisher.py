@@ -43,7 +43,7 @@ from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.rabbitmq.frames import Outgoing, utf8
-from django_outbox.rabbitmq.options import CONNECTION_KEYS, read_connection_options
+from django_outbox.rabbitmq.options import CONNECTION_KEYS, host_and_port, read_connection_options
 from django_outbox.rabbitmq.publisher import (
     DEFAULT_CONFIRM_TIMEOUT,
     ConfirmingPublisher,
@@ -193,8 +193,9 @@ def connection_options(app: Celery) -> dict[str, Any]:
     """How the app reaches its RabbitMQ, in the words of ``OUTBOX["PUBLISHERS"]``."""
     connection = app.connection_for_write()
     tls = connection.ssl or connection.transport_cls == "amqps"
-    urls = connection.alt or [connection.as_uri(include_password=True)]
-    options: dict[str, Any] = {"URL": [_url(url, tls=bool(tls)) for url in urls]}
+    # Connection.as_uri() is of no use here, because it percent-encodes an IPv6 address.
+    brokers = [parse_url(url) for url in connection.alt] or [connection.info()]
+    options: dict[str, Any] = {"URL": [_url(parts, tls=bool(tls)) for parts in brokers]}
     if isinstance(connection.ssl, dict):
         named = {"ca": "ca_certs", "cert": "certfile", "key": "keyfile"}
         files = {ours: connection.ssl.get(theirs) for ours, theirs in named.items()}
@@ -203,13 +204,15 @@ def connection_options(app: Celery) -> dict[str, Any]:
     return options
 
 
-def _url(url: str, *, tls: bool) -> str:
-    parts = parse_url(url)
+def _url(parts: Mapping[str, Any], *, tls: bool) -> str:
+    """Build an AMQP URL from kombu's connection parameters."""
+    secret = parts["password"]() if callable(parts["password"]) else parts["password"]
     user = quote(parts["userid"] or "guest", safe="")
-    password = quote(parts["password"] or "guest", safe="")
+    password = quote(secret or "guest", safe="")
     vhost = quote(parts["virtual_host"] or "/", safe="")
     port = parts["port"] or (5671 if tls else 5672)
-    return f"amqp{'s' * tls}://{user}:{password}@{parts['hostname'] or 'localhost'}:{port}/{vhost}"
+    host = quote((parts["hostname"] or "localhost").strip("[]"), safe=":")
+    return f"amqp{'s' * tls}://{user}:{password}@{host_and_port(host, port)}/{vhost}"
 
 
 # Task messages to brokers other than RabbitMQ, through kombu.

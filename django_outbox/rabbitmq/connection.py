@@ -30,7 +30,7 @@ from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapte
 from django_outbox.logs import class_name, where_raised
 from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq.frames import DeliveryReader, RawDelivery
-from django_outbox.rabbitmq.options import ConnectionOptions
+from django_outbox.rabbitmq.options import ConnectionOptions, host_and_port
 
 logger = logging.getLogger("django_outbox.brokers.rabbitmq")
 
@@ -202,9 +202,8 @@ class Connection:
     def _on_pika_open(self, connection: Any) -> None:
         self._was_opened = True
         logger.info(
-            "Connected to RabbitMQ at %s:%s",
-            connection.params.host,
-            connection.params.port,
+            "Connected to RabbitMQ at %s",
+            _address(connection),
             extra={"event": "connection_made", "host": connection.params.host},
         )
         self.on_open()
@@ -254,7 +253,7 @@ class Connection:
 
 
 def _address(connection: Any) -> str:
-    return f"{connection.params.host}:{connection.params.port}"
+    return host_and_port(connection.params.host, connection.params.port)
 
 
 # The socket's stream, between pika's connection and pika's transport (plain or TLS). pika makes a system call

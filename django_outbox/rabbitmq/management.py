@@ -75,7 +75,7 @@ def _read(
 
 
 def _client(parts: SplitResult, connection: ConnectionOptions) -> HTTPConnection:
-    host = parts.hostname or ""
+    host = unquote(parts.hostname or "")
     if parts.scheme == "https":
         context = (connection.tls or TlsOptions()).context()
         return HTTPSConnection(host, parts.port, timeout=_TIMEOUT, context=context)

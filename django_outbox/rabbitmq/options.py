@@ -27,6 +27,11 @@ from django_outbox.conf import (
 )
 
 
+def host_and_port(host: str, port: int) -> str:
+    """Return ``host:port``, with an IPv6 address in square brackets as in a URL."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 @dataclass(frozen=True, slots=True)
 class Address:
     """One broker of the URL option."""
@@ -41,7 +46,7 @@ class Address:
     """Fields of ``ConnectionOptions`` that the URL's query gives."""
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return host_and_port(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +150,8 @@ _TLS_KEYS: Final = frozenset({"ca", "cert", "key", "verify", "server_hostname"})
 _QUERY_KEYS: Final = ("heartbeat", "blocked_connection_timeout", "socket_timeout", "stack_timeout")
 _URL_HINT: Final = (
     "Write amqp://user:password@host:5672/vhost, or amqps:// for TLS. Percent-encode special"
-    " characters of user name, password and virtual host: '/' is %2F, '@' is %40."
+    " characters of user name, password and virtual host: '/' is %2F, '@' is %40. Put an IPv6"
+    " address in square brackets: [::1]."
 )
 
 
@@ -201,7 +207,7 @@ def _address(url: Any) -> Address:
         raise WrongValue("needs both a user name and a password, or neither.", _URL_HINT)
     tls = parts.scheme == "amqps"
     return Address(
-        host=parts.hostname,
+        host=unquote(parts.hostname),  # The zone of an IPv6 address follows "%25".
         port=port or (5671 if tls else 5672),
         tls=tls,
         username=unquote(parts.username) if parts.username else "guest",

@@ -1,0 +1,36 @@
+"""The relay connects to the broker that the URL of a Celery app names."""
+
+import pytest
+from celery import Celery
+
+from django_outbox.celery.publisher import connection_options
+from django_outbox.rabbitmq.options import read_connection_options
+
+
+def addresses(broker):
+    options = connection_options(Celery(broker=broker, set_as_current=False))
+    connection, problems = read_connection_options(options, "test")
+    assert problems == []
+    return connection.addresses
+
+
+@pytest.mark.parametrize(
+    ("broker", "expected"),
+    [
+        ("amqp://u:p@[::1]:5673/v", ["[::1]:5673"]),
+        ("pyamqp://[::1]//", ["[::1]:5672"]),
+        ("amqps://[::1]", ["[::1]:5671"]),
+        ("amqp://[::1%25lo]/", ["[::1%lo]:5672"]),
+        ("amqp://[::1]:1;amqp://127.0.0.1:2", ["[::1]:1", "127.0.0.1:2"]),
+        (["amqp://localhost", "amqp://[::1]:2"], ["localhost:5672", "[::1]:2"]),
+    ],
+)
+def test_hosts_and_ports_are_kept(broker, expected):
+    assert [str(address) for address in addresses(broker)] == expected
+
+
+@pytest.mark.parametrize("failover", ["", ";amqp://localhost"])
+def test_special_characters_in_credentials_and_virtual_host_are_kept(failover):
+    first = addresses(f"amqp://a%40b:p%2F%25%5B@[::1]/x%20%2Fy%25{failover}")[0]
+    found = (first.host, first.username, first.password, first.virtual_host)
+    assert found == ("::1", "a@b", "p/%[", "x /y%")
