@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -14,7 +14,7 @@ from uuid import UUID
 
 from django_outbox.amqp import ReceivedProperties, from_amqp
 from django_outbox.consumers.headers import DEAD_AT, QUEUE, REASON
-from django_outbox.exceptions import MalformedMessage, OutboxError
+from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.messages import event_identity
 
 
@@ -92,44 +92,69 @@ class DeadLetterStore(Protocol):
 
 
 class SeveralStores:
-    """The dead letters of several brokers. A queue that none of their settings has is the first one's."""
+    """The dead letters of several brokers, by publisher alias. Create one for each command or request.
 
-    def __init__(self, stores: Sequence[DeadLetterStore]) -> None:
-        self._first = stores[0]
-        self._stores: dict[str, DeadLetterStore] = {}
-        for store in stores:
+    If an earlier broker has a queue of the same name, a queue is called ``alias:name``. Any queue can be asked
+    for in that form. A name that no broker's settings contain belongs to the first broker.
+    """
+
+    def __init__(self, stores: Mapping[str, DeadLetterStore]) -> None:
+        self._stores = stores
+        self._places: dict[str, tuple[str, str]] = {}
+        """The name shown to users -> (alias, the name on that broker)."""
+        self._outages: dict[str, str] = {}
+        for alias, store in stores.items():
             for queue in store.queues():
-                self._stores.setdefault(queue, store)
+                self._places[f"{alias}:{queue}" if queue in self._places else queue] = alias, queue
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Those of all brokers, or the named ones."""
+        """Return the dead-letter queues of all brokers, or those that belong to the given names."""
         if not names:
-            return tuple(self._stores)
-        return tuple(queue for name in names for queue in self._named(name))
+            return tuple(self._places)
+        return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """The counts of each broker; None for the queues of one that does not answer."""
+        """Return the counts of each broker, with None for the queues of a broker that is down."""
+        places = {name: self._place(name) for name in queues}
         numbers: dict[str, int | None] = dict.fromkeys(queues)
-        for store in dict.fromkeys(map(self._of, queues)):
-            with suppress(OutboxError):
-                numbers |= store.count([each for each in queues if self._of(each) is store])
+        for alias, store in self._stores.items():
+            if own := {name: queue for name, (at, queue) in places.items() if at == alias}:
+                with suppress(OutboxError):
+                    counted = store.count(list(own.values()))
+                    numbers |= {name: counted[queue] for name, queue in own.items()}
         return numbers
 
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Visit the queue where it is."""
-        return self._of(queue).visit(queue, decide, most)
+        """Visit the queue on its broker. If one of several brokers is down, only its queues are unavailable."""
+        alias, name = self._place(queue)
+        if alias not in self._outages:
+            try:
+                return self._stores[alias].visit(name, decide, most)
+            except OutboxError as error:
+                if isinstance(error, DeadLettersUnavailable) or len(self._stores) == 1:
+                    raise
+                self._outages[alias] = str(error)
+        raise DeadLettersUnavailable(f"Could not read {queue!r}: {self._outages[alias]}")
 
-    def _of(self, queue: str) -> DeadLetterStore:
-        return self._stores.get(queue, self._first)
+    def _place(self, name: str) -> tuple[str, str]:
+        if name in self._places:
+            return self._places[name]
+        alias, _, queue = name.partition(":")
+        if alias and queue and alias in self._stores:
+            return alias, queue
+        return next(iter(self._stores)), name
 
-    def _named(self, name: str) -> tuple[str, ...]:
-        for store in dict.fromkeys(self._stores.values()):
-            found = store.queues([name])
-            if self._stores.get(found[0]) is store:
-                return found
-        return self._first.queues([name])
+    def _named(self, name: str) -> list[str]:
+        """Return the dead-letter queues that a name stands for: one on each broker that has such a work queue."""
+        if name in self._places:
+            return [name]
+        alias, queue = self._place(name)
+        aliases = list(self._stores) if queue == name else [alias]
+        places = {(each, self._stores[each].queues([queue])[0]) for each in aliases}
+        found = [shown for shown, place in self._places.items() if place in places]
+        return found or [name.removesuffix(queue) + self._stores[alias].queues([queue])[0]]
 
 
 # What is known of a letter.

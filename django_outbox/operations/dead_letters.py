@@ -32,10 +32,8 @@ SHOWN: Final = 1_000
 
 def dead_letters() -> DeadLetterStore:
     """The dead-letter store of this service's brokers. Raises ``ImproperlyConfiguredOutbox``."""
-    brokers = configured_brokers()
-    stores = [broker.dead_letters() for broker in brokers]
-    is_topology_alone = not any(broker.alias for broker in brokers)
-    return stores[0] if is_topology_alone else SeveralStores(stores)
+    stores = {broker.alias: broker.dead_letters() for broker in configured_brokers()}
+    return SeveralStores(stores) if any(stores) else stores[""]
 
 
 def count_dead_letters() -> dict[str, int | None]:

@@ -54,7 +54,8 @@ class Command(BaseCommand):
             nargs="+",
             action="extend",
             metavar="NAME",
-            help="A queue of the settings, or any that holds dead letters. Default: all of the settings.",
+            help="A queue from the settings, or any queue that holds dead letters. Write PUBLISHER:NAME to"
+            " choose the queue of one Kafka publisher. Default: all queues in the settings.",
         )
         group = parser.add_argument_group(
             "which letters", "Several options narrow the choice together."
