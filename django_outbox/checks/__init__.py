@@ -15,6 +15,7 @@ from django.core.checks import CheckMessage
 from django_outbox.celery import checks as celery
 from django_outbox.checks import databases, settings
 from django_outbox.conf import settings_problems
+from django_outbox.kafka import checks as kafka
 from django_outbox.rabbitmq import checks as rabbitmq
 
 __all__ = ["register_checks"]
@@ -40,6 +41,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     settings.check_debezium,
     celery.check_calls,
     rabbitmq.check_partitions,
+    kafka.check_config,
     databases.check_database,
     databases.check_business_models,
 )

@@ -10,9 +10,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from uuid import UUID
 
-from confluent_kafka import KafkaError, KafkaException, Producer
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
-from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.kafka.options import HANDSHAKE_ADVICE, KafkaOptions, properties
 from django_outbox.kafka.records import KafkaRecord
 
 logger = logging.getLogger("django_outbox.publishers.kafka")
@@ -21,6 +22,9 @@ logger = logging.getLogger("django_outbox.publishers.kafka")
 _POLL: Final = 0.1
 #: Seconds that the client may take to report a message whose time is up.
 _GRACE: Final = 1.0
+#: With these properties a client validates its configuration without connecting or logging.
+_OFFLINE: Final[dict[str, Any]] = {"bootstrap.servers": "", "log_level": 0}
+_SET_BY_BROKERS: Final = ("session.timeout.ms", "heartbeat.interval.ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +58,14 @@ class Client:
     """One producer. Used by any number of threads at once; it sends in threads of its own."""
 
     def __init__(self, options: KafkaOptions) -> None:
-        """Raises ``KafkaException`` where the client does not take its configuration."""
+        """Raises ``ImproperlyConfiguredOutbox`` if the client refuses its configuration."""
         self.handshakes = Handshakes()
-        self._producer = Producer(
-            {**options.producer_config(), "error_cb": self._on_error}, logger=logger
-        )
+        try:
+            self._producer = Producer(
+                {**options.producer_config(), "error_cb": self._on_error}, logger=logger
+            )
+        except (KafkaException, TypeError, ValueError) as error:
+            raise refused_config(error, options) from None
         self.is_broken = False
         """Whether a fatal error has ended this producer."""
         self._down_at = -math.inf
@@ -138,16 +145,52 @@ def error_name(error: KafkaException) -> str:
 
 
 def config_problem(options: KafkaOptions) -> str | None:
-    """Why the client does not take its configuration: the property's name, where the client says it.
-
-    Connects to nothing.
-    """
+    """Return why a producer refuses its configuration, or None if it accepts it. Opens no connection."""
     try:
-        Producer({**options.producer_config(), "bootstrap.servers": "", "log_level": 0})
-    except KafkaException as error:
-        text = str(error)
-        named = [name for name in options.config if str(name) in text]
-        return f"the property {named[0]!r}" if named else error_name(error)
-    except (TypeError, ValueError) as error:
-        return type(error).__name__
+        Producer(options.producer_config() | _OFFLINE)
+    except (KafkaException, TypeError, ValueError) as error:
+        return _refusal(error, options)
     return None
+
+
+def consumer_config_problem(options: KafkaOptions, timeout: float) -> str | None:
+    """Return why a consumer refuses its configuration, or None if it accepts it. Opens no connection."""
+    try:
+        Consumer(options.consumer_config("check", timeout) | _OFFLINE).close()
+    except (KafkaException, TypeError, ValueError) as error:
+        return _refusal(error, options)
+    return None
+
+
+def new_consumer(options: KafkaOptions, config: dict[str, Any], **kwargs: Any) -> Consumer:
+    """Create a consumer. Raises ``ImproperlyConfiguredOutbox`` if the client refuses the configuration."""
+    try:
+        return Consumer(config, **kwargs)
+    except (KafkaException, TypeError, ValueError) as error:
+        raise refused_config(error, options) from None
+
+
+def refused_config(error: Exception, options: KafkaOptions) -> ImproperlyConfiguredOutbox:
+    """Return the exception to raise when a client cannot be created."""
+    return ImproperlyConfiguredOutbox(
+        f"The client for Kafka at {options.address} refuses the publisher's CONFIG:"
+        f" {_refusal(error, options)}. Remove or correct the property."
+    )
+
+
+def _refusal(error: Exception, options: KafkaOptions) -> str:
+    """Name the property that the client's error mentions first. The error's text may contain a secret."""
+    if not isinstance(error, KafkaException):
+        return type(error).__name__
+    text = str(error)
+    named = [
+        (text.index(name), -len(name), written)
+        for written, name, _ in properties(options.config)
+        if name in text
+    ]
+    if not named:
+        return error_name(error)
+    name = min(named)[2]
+    if options.uses_consumer_protocol and name in _SET_BY_BROKERS:
+        return f"the property {name!r}, which the brokers set when 'group.protocol' is 'consumer'"
+    return f"the property {name!r}"

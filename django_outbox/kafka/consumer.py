@@ -55,7 +55,7 @@ from django_outbox.consumers.receiver import (
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.kafka.client import Client, Sending, error_name
+from django_outbox.kafka.client import Client, Sending, error_name, new_consumer
 from django_outbox.kafka.options import HANDSHAKE_ADVICE, GroupQueue, KafkaOptions
 from django_outbox.kafka.publisher import (
     BROKER_DOWN,
@@ -183,7 +183,8 @@ class GroupReceiver(Receiver[Delivery]):
         self.stop = stop
         self.notice_lost_databases()
         while not stop.is_set:
-            self._client = KafkaClient({**self._config, "error_cb": self._on_error}, logger=logger)
+            config = {**self._config, "error_cb": self._on_error}
+            self._client = new_consumer(self._options, config, logger=logger)
             pause = 0.0
             try:
                 self._find_topics()

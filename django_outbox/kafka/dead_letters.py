@@ -19,7 +19,7 @@ from django_outbox.amqp import OWN_PREFIX
 from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit, letter_of, text_of
 from django_outbox.consumers.headers import ROUTING_KEY
 from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.kafka.client import Client, Handshakes, Sending
+from django_outbox.kafka.client import Client, Handshakes, Sending, error_name, new_consumer
 from django_outbox.kafka.consumer import LEFT_AT, AssignedPartition, Delivery, copy_of
 from django_outbox.kafka.options import GroupQueue, KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, UNROUTABLE, in_words
@@ -164,7 +164,10 @@ class KafkaDeadLetters:
     def _reading(
         self, queue: str, timeout: float, visit: Visit | None = None
     ) -> Iterator[Consumer]:
-        """A client that belongs to no group. An outage ends a visit early that has seen something."""
+        """Open a consumer for the topic. An outage interrupts a visit that has already read a dead letter.
+
+        The client requires a group, so it gets the topic's name as one. It never joins it or commits offsets.
+        """
         handshakes = Handshakes()
         config = {
             **self._options.consumer_config(queue, timeout),
@@ -172,11 +175,13 @@ class KafkaDeadLetters:
             "enable.partition.eof": True,
             "error_cb": handshakes.note,
         }
-        client = Consumer(config)
+        client = new_consumer(self._options, config)
         try:
             yield client
         except KafkaException as error:
             reason = in_words(handshakes.cause_of(error, client))
+            if error_name(error) == "GROUP_AUTHORIZATION_FAILED":
+                reason += f" (give this user the permission Read on the group {queue!r})"
             if visit is None or not visit.seen:
                 raise BrokerUnavailable(f"Kafka at {self._options.address}: {reason}.") from None
             visit.interruption = reason

@@ -123,9 +123,14 @@ class KafkaOptions:
             "enable.auto.commit": True,  # of what was stored:
             "enable.auto.offset.store": False,
         }
-        if config.get("group.protocol") == "consumer":  # there the brokers decide
+        if self.uses_consumer_protocol:  # the brokers assign the partitions
             del config["partition.assignment.strategy"]
         return config
+
+    @property
+    def uses_consumer_protocol(self) -> bool:
+        """Whether ``group.protocol`` selects the protocol of Kafka 4, in which the brokers manage the group."""
+        return str(self.config.get("group.protocol")).lower() == "consumer"
 
     def producer_config(self) -> dict[str, Any]:
         """The properties of a producer."""
@@ -153,6 +158,18 @@ class KafkaOptions:
     def _connecting(self) -> dict[str, Any]:
         # An outage is one line of ours, not one for each attempt to connect.
         return {"bootstrap.servers": ",".join(self.servers), "log_level": 2}
+
+
+def properties(config: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
+    """Yield each property as (the name as written, its plain name, its value).
+
+    The client also accepts topic properties with the prefix ``topic.`` and inside ``default.topic.config``.
+    """
+    for written, value in config.items():
+        if written == "default.topic.config" and isinstance(value, Mapping):
+            yield from properties(value)
+        else:
+            yield written, str(written).removeprefix("topic."), value
 
 
 def where(alias: str) -> str:

@@ -13,7 +13,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are ex
     ResourceType,
 )
 
-from django_outbox.kafka.client import Handshakes, error_name
+from django_outbox.kafka.client import Handshakes, error_name, refused_config
 from django_outbox.kafka.options import KafkaOptions, KafkaTopic
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, in_words
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
@@ -27,7 +27,10 @@ def declare(
 ) -> Iterator[Finding[KafkaTopic]]:
     """Make what is missing, compare what exists, and yield what came of it. Raises ``BrokerUnavailable``."""
     handshakes = Handshakes()
-    admin = AdminClient(options.admin_config() | {"error_cb": handshakes.note})
+    try:
+        admin = AdminClient(options.admin_config() | {"error_cb": handshakes.note})
+    except (KafkaException, TypeError, ValueError) as error:
+        raise refused_config(error, options) from None
     try:
         existing = {
             name: len(found.partitions)

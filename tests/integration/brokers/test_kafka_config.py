@@ -1,0 +1,102 @@
+"""The system checks for a Kafka publisher's CONFIG, and commands that meet a CONFIG the client refuses."""
+
+import pytest
+from django.core import checks
+from django.core.management import CommandError, call_command
+
+pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed")
+
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.kafka.consumer import GroupReceiver
+from django_outbox.kafka.options import GroupQueue, valid_options
+from django_outbox.operations.dead_letters import count_dead_letters
+from django_outbox.relay.process import Stop
+from tests.support.ports import free_port
+
+NEW_PROTOCOL = {"group.protocol": "consumer", "session.timeout.ms": 6000}
+
+
+@pytest.fixture
+def configure(outbox_settings):
+    def with_config(config):
+        options = {
+            "SERVERS": f"127.0.0.1:{free_port()}",
+            "TOPICS": "events",
+            "QUEUES": {"ledger": {"BINDINGS": ["#"]}},
+            "CONFIG": {"sasl.password": "hush", **config},
+        }
+        backend = "django_outbox.publishers.kafka.KafkaPublisher"
+        outbox_settings(PUBLISHERS={"default": {"BACKEND": backend, **options}})
+        return valid_options("default", options)
+
+    return with_config
+
+
+def warnings():
+    found = checks.run_checks(tags=["django_outbox"])
+    assert "hush" not in str(found)
+    return [each for each in found if each.id.endswith(("W075", "W076", "W077"))]
+
+
+@pytest.mark.parametrize(
+    ("config", "check_id", "named"),
+    [
+        ({"partitioner": "random"}, "W075", "partitioner"),
+        ({"topic.partitioner": "consistent_random"}, "W075", "topic.partitioner"),
+        ({"auto.offset.reset": "LATEST"}, "W075", "auto.offset.reset"),
+        ({"default.topic.config": {"auto.offset.reset": "end"}}, "W075", "auto.offset.reset"),
+        ({"isolation.level": "read_uncommitted"}, "W075", "isolation.level"),
+        ({"delivery.report.only.error": True}, "W075", "delivery.report.only.error"),
+        ({"max.poll.interval.ms": 50_000}, "W075", "max.poll.interval.ms"),
+        ({"group.id": "mine"}, "W076", "group.id"),
+        ({"enable.auto.offset.store": True}, "W076", "enable.auto.offset.store"),
+        ({"topic.acks": 1}, "W076", "topic.acks"),
+        (NEW_PROTOCOL, "W077", "session.timeout.ms"),
+        (
+            {"group.protocol": "Consumer", "heartbeat.interval.ms": 9},
+            "W077",
+            "heartbeat.interval.ms",
+        ),
+        ({"fetch.max.bytes": 1000}, "W077", "fetch.max.bytes"),
+    ],
+)
+def test_a_harmful_property_is_named_in_a_warning(configure, config, check_id, named):
+    configure(config)
+    [found] = warnings()
+    assert (found.id, found.level) == (f"django_outbox.{check_id}", checks.WARNING)
+    assert repr(named) in found.msg
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"partitioner": "murmur2_random", "auto.offset.reset": "Smallest"},
+        {"isolation.level": "read_committed", "allow.auto.create.topics": False},
+        {"group.protocol": "CONSUMER"},
+        {"session.timeout.ms": 6000, "compression.type": "lz4"},
+    ],
+)
+def test_harmless_properties_cause_no_warning(configure, config):
+    configure(config)
+    assert warnings() == []
+
+
+def test_a_property_that_causes_a_warning_is_still_used(configure):
+    options = configure({"partitioner": "random", "auto.offset.reset": "latest"})
+    assert options.producer_config()["partitioner"] == "random"
+    assert options.consumer_config("ledger", 60)["auto.offset.reset"] == "latest"
+
+
+def test_readers_name_the_property_that_the_consumer_refuses(configure):
+    receiver = GroupReceiver(configure(NEW_PROTOCOL), GroupQueue("ledger"), (), "OUTBOX")
+    with pytest.raises(ImproperlyConfiguredOutbox, match=r"session\.timeout\.ms"):
+        receiver.run(Stop())
+    with pytest.raises(CommandError, match=r"session\.timeout\.ms"):
+        call_command("outbox_dead_letters")
+    assert count_dead_letters() == {"ledger.dead": None}
+
+
+def test_outbox_topology_names_the_property_that_the_client_refuses(configure):
+    configure({"compresion.type": "lz4"})
+    with pytest.raises(CommandError, match=r"compresion\.type"):
+        call_command("outbox_topology")
