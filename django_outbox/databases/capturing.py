@@ -10,6 +10,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from time import monotonic, sleep
 from typing import Any, ClassVar, Final
 from zlib import crc32
 
@@ -22,6 +23,8 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 #: Also the prefix of the log messages by which an idle connector moves on.
 PUBLICATION: Final = "django_outbox"
+#: Seconds to wait for a slot to advance. Kafka Connect confirms its position once a minute by default.
+SLOT_WAIT: Final = 120
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,19 @@ class Requirement:
     text: str
     remedy: str = ""
     """What to do about it. Empty: nothing, it is as it has to be."""
+    is_verified: bool = True
+    """False if it could not be found out whether the requirement is met."""
+
+
+def connector_name(alias: str) -> str:
+    """Return the name of this database's connector and slot. Each database of a server gets a different one."""
+    slug = re.sub(r"[^a-z0-9]+", "_", str(connections[alias].settings_dict["NAME"] or "").lower())
+    return f"django_outbox_{slug}"[:63]
+
+
+def heartbeat_topic(alias: str) -> str:
+    """Return the Kafka topic of the connector's heartbeats. The connector blocks while it is missing."""
+    return f"__debezium-heartbeat.{connector_name(alias)}"
 
 
 class Log(ABC):
@@ -46,9 +62,7 @@ class Log(ABC):
         model = apps.get_model("django_outbox", "CapturedMessage" if copies else "OutboxMessage")
         self.table = model._meta.db_table
         self.is_filtered = not copies
-        # Of all connectors of a server, and of all in one Kafka: each needs a name of its own.
-        slug = re.sub(r"[^a-z0-9]+", "_", self._setting("NAME").lower())
-        self.name = f"django_outbox_{slug}"[:63]
+        self.name = connector_name(alias)
 
     @property
     def connector(self) -> dict[str, str]:
@@ -69,8 +83,8 @@ class Log(ABC):
         }
 
     @abstractmethod
-    def findings(self) -> Iterator[Requirement]:
-        """Ask the server for all that Debezium needs."""
+    def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
+        """Ask the server for all that Debezium needs, and wait up to ``wait`` seconds for it to make progress."""
 
     def _setting(self, name: str) -> str:
         return str(self.connection.settings_dict[name] or "")
@@ -100,7 +114,15 @@ SELECT active, wal_status, confirmed_flush_lsn::text, pg_current_wal_lsn()::text
     pg_size_pretty(pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn))
 FROM pg_replication_slots WHERE slot_name = %s
 """
-_REPLAY = "then send what was written meanwhile by outbox_replay"
+_READ_PAST = (
+    "SELECT confirmed_flush_lsn > %s::pg_lsn FROM pg_replication_slots WHERE slot_name = %s"
+)
+#: Seconds between two queries while waiting for the slot to advance.
+_SLOT_POLL: Final = 0.5
+_REPLAY = (
+    "send the missed messages with outbox_replay. They arrive after every message that is enqueued once the"
+    " new slot exists, so if order matters, stop enqueueing until the replay is done"
+)
 
 
 class WriteAheadLog(Log):
@@ -131,14 +153,17 @@ class WriteAheadLog(Log):
             **tls,
         }
 
-    def findings(self) -> Iterator[Requirement]:
+    def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
         """The log's level, the publication, the user's right to read, and how far the slot is."""
         [(level,)] = self._ask("SHOW wal_level")
         restart = "ALTER SYSTEM SET wal_level = 'logical', and restart the server."
         yield Requirement(f"wal_level is {level}.", "" if level == "logical" else restart)
         yield self._publication()
         yield self._right()
-        yield self._slot()
+        slot = self._slot()
+        yield slot
+        if not slot.remedy:
+            yield self._progress(wait)
 
     @property
     def _schema(self) -> str:
@@ -183,15 +208,16 @@ class WriteAheadLog(Log):
         found = self._ask(_SLOT, self.name)
         create = f"SELECT pg_create_logical_replication_slot('{self.name}', 'pgoutput');"
         if not found:
-            return Requirement(
-                f"There is no slot {self.name}: the server keeps nothing for a connector.", create
-            )
+            text = f"There is no slot {self.name}: the server keeps nothing for a connector."
+            if self._has_messages():
+                text += f" Messages for Debezium were already enqueued. Create the slot, then {_REPLAY}."
+            return Requirement(text, create)
         [(is_active, status, read, written, behind)] = found
         if status == "lost":
             return Requirement(
                 f"The slot {self.name} is lost: the server has removed what was not yet read.",
-                f"SELECT pg_drop_replication_slot('{self.name}'); {create} Start the connector without its"
-                f" old offsets, {_REPLAY}.",
+                f"Stop the connector. SELECT pg_drop_replication_slot('{self.name}'); {create} Start the"
+                f" connector without its old offsets, then {_REPLAY}.",
             )
         text = f"The slot {self.name} is read up to {read}; the log ends at {written}, {behind} further."
         if not is_active:
@@ -202,6 +228,42 @@ class WriteAheadLog(Log):
                 "See in the connector's log why it does not keep up, before the disk is full or the slot lost.",
             )
         return Requirement(text)
+
+    def _has_messages(self) -> bool:
+        """Return whether the outbox holds a message for Debezium."""
+        model = apps.get_model("django_outbox", "OutboxMessage")
+        if model._meta.db_table not in self.connection.introspection.table_names():
+            return False
+        return bool(
+            model._base_manager.using(self.connection.alias).filter(kind="debezium").exists()
+        )
+
+    def _progress(self, wait: float) -> Requirement:
+        """Wait for the slot to advance. A connector that cannot publish stays connected, so its slot is active.
+
+        Heartbeats make a healthy connector advance even while nothing is enqueued.
+        """
+        stuck = Requirement(
+            f"The slot {self.name} has not advanced in {wait:g} s, although a connector is attached to it.",
+            "Look in the connector's log for a missing topic, a missing permission, an unreachable broker or"
+            " a message that is too large. If its offset.flush.interval.ms is long, use a longer --wait.",
+        )
+        found = self._ask(_SLOT, self.name)
+        if not found:
+            return self._slot()
+        [(_, _, read, written, _)] = found
+        if read == written:
+            return Requirement("The connector has read the whole log.")
+        if not wait:
+            return Requirement(
+                "With --wait 0, the slot's progress is not checked.", is_verified=False
+            )
+        deadline = monotonic() + wait
+        while self._ask(_READ_PAST, read, self.name) != [(True,)]:
+            if monotonic() >= deadline:
+                return stuck
+            sleep(_SLOT_POLL)
+        return Requirement(f"The slot {self.name} advances.")
 
 
 _VARIABLES = {"log_bin": "ON", "binlog_format": "ROW", "binlog_row_image": "FULL"}
@@ -235,7 +297,7 @@ class BinaryLog(Log):
             settings["connector.class"] = "io.debezium.connector.mariadb.MariaDbConnector"
         return settings
 
-    def findings(self) -> Iterator[Requirement]:
+    def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
         """The log's format, and the user's right to read."""
         places = ", ".join(["%s"] * len(_VARIABLES))
         found = dict(
@@ -251,6 +313,10 @@ class BinaryLog(Log):
             ""
             if rights == 2
             else f"GRANT SELECT, RELOAD, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO '{self.user}';",
+        )
+        yield Requirement(
+            "This database does not record how far the connector has read. Monitor the connector itself.",
+            is_verified=False,
         )
 
 

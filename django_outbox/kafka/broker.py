@@ -6,17 +6,32 @@ Modules that need the client library are imported at use: the system checks run 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NoReturn
+from dataclasses import replace
+from typing import Any, Final, NoReturn
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.dead_letters import DeadLetterStore
 from django_outbox.consumers.receiver import Receiver, consumers_of
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.capturing import Requirement, heartbeat_topic
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
-from django_outbox.kafka.options import GroupQueue, queue_of, topics_of, valid_options, where
+from django_outbox.kafka.options import (
+    GroupQueue,
+    KafkaTopic,
+    queue_of,
+    topics_of,
+    valid_options,
+    where,
+)
 from django_outbox.kafka.records import CONTENT_TYPE, PREFIX
 from django_outbox.messages import JSON_CONTENT_TYPE
 from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Finding
-from django_outbox.routing import Routes
+from django_outbox.routing import Kind, Routes
+
+#: Bytes that a record needs in addition to payload and headers: its key, CloudEvents attributes and framing.
+_RECORD_OVERHEAD: Final = 16 * 1024
+#: The default ``buffer.memory`` of Kafka's Java producer, which also limits the size of one record.
+_JAVA_BUFFER: Final = 32 * 1024 * 1024
 
 
 class KafkaBroker(Broker):
@@ -45,7 +60,22 @@ class KafkaBroker(Broker):
         """Create the Kafka topics."""
         from django_outbox.kafka.topology import declare
 
-        return declare(topics_of(self.alias, self._options), self._options, dry_run=dry_run)
+        return declare(self._topics(), self._options, dry_run=dry_run)
+
+    def _topics(self) -> Iterator[KafkaTopic]:
+        """Yield the topics of the publisher and its queues, with what Debezium needs if it publishes here."""
+        routes = outbox_settings().routes.of_kind(Kind.DEBEZIUM)
+        from_debezium = self._connector_topics(routes)
+        for topic in topics_of(self.alias, self._options):
+            is_affected = topic.name in from_debezium
+            yield replace(topic, max_message_bytes=_largest_record()) if is_affected else topic
+        if from_debezium:
+            yield KafkaTopic(heartbeat_topic(outbox_alias()))
+
+    def _connector_topics(self, routes: Routes) -> tuple[str, ...]:
+        """Return the Kafka topics that receive the events of these routes."""
+        patterns = [route.pattern for route in routes.routes if route.publisher == self.alias]
+        return self._options.topics_with(patterns)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
         """As the settings say: the cluster knows no bindings."""
@@ -106,4 +136,47 @@ class KafkaBroker(Broker):
         if mechanism := options.config.get("sasl.mechanism", options.config.get("sasl.mechanisms")):
             sink["kafka.producer.sasl.mechanism"] = str(mechanism)
             sink["kafka.producer.sasl.jaas.config"] = "${BROKER_JAAS_CONFIG}"
-        return ConnectorTarget(PREFIX, options.topics, sink, {CONTENT_TYPE: JSON_CONTENT_TYPE})
+        producer = {"max.request.size": str(_largest_record())}
+        if _largest_record() > _JAVA_BUFFER:
+            producer["buffer.memory"] = str(2 * _largest_record())
+        headers = {CONTENT_TYPE: JSON_CONTENT_TYPE}
+        return ConnectorTarget(PREFIX, options.topics, sink, headers, producer)
+
+    def connector_findings(self, routes: Routes) -> list[Requirement]:
+        """Check that the connector's topics exist and accept the largest message that can be enqueued."""
+        from django_outbox.kafka.topology import size_limits
+
+        events, heartbeats = self._connector_topics(routes), heartbeat_topic(outbox_alias())
+        limits = size_limits([*events, heartbeats], self._options)
+        found = []
+        for name in (*events, heartbeats):
+            if name not in limits:
+                text = f"The Kafka topic {name} does not exist, or this user may not describe it."
+                remedy = "Run manage.py outbox_topology. A missing topic blocks the connector."
+                found.append(Requirement(text, remedy))
+            elif name == heartbeats:
+                found.append(Requirement(f"The Kafka topic {name} exists."))
+            else:
+                found.append(_size_requirement(name, limits[name]))
+        return found
+
+
+def _largest_record() -> int:
+    return outbox_settings().max_message_bytes + _RECORD_OVERHEAD
+
+
+def _size_requirement(topic: str, limit: int | None) -> Requirement:
+    needed = _largest_record()
+    if limit is None:
+        return Requirement(
+            f"Could not read max.message.bytes of the Kafka topic {topic}. It must be at least {needed}.",
+            is_verified=False,
+        )
+    text = f"The Kafka topic {topic} accepts records of up to {limit} bytes."
+    if limit >= needed:
+        return Requirement(text)
+    return Requirement(
+        f"{text} A larger message can be enqueued, and would stop the connector.",
+        f"Set the topic's max.message.bytes to {needed}, or lower OUTBOX['MAX_MESSAGE_BYTES'] by"
+        f" {needed - limit}.",
+    )

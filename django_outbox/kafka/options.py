@@ -266,6 +266,8 @@ class KafkaTopic:
     partitions: int | None = None
     """None: as many as the brokers give it."""
     config: Mapping[str, str] = field(default_factory=dict)
+    max_message_bytes: int | None = None
+    """The size limit to create it with. An existing topic with another limit is not a conflict."""
 
     def __str__(self) -> str:
         return f"topic     {self.name}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from confluent_kafka import KafkaException
@@ -20,18 +21,14 @@ from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
 #: Seconds for each answer.
 _TIMEOUT: Final = 10.0
+_SIZE_LIMIT: Final = "max.message.bytes"
 
 
 def declare(
     topics: Iterable[KafkaTopic], options: KafkaOptions, *, dry_run: bool = False
 ) -> Iterator[Finding[KafkaTopic]]:
     """Make what is missing, compare what exists, and yield what came of it. Raises ``BrokerUnavailable``."""
-    handshakes = Handshakes()
-    try:
-        admin = AdminClient(options.admin_config() | {"error_cb": handshakes.note})
-    except (KafkaException, TypeError, ValueError) as error:
-        raise refused_config(error, options) from None
-    try:
+    with _admin(options) as admin:
         existing = {
             name: len(found.partitions)
             for name, found in admin.list_topics(timeout=_TIMEOUT).topics.items()
@@ -46,36 +43,65 @@ def declare(
             else:
                 refusal = _create(admin, topic, options.replication_factor)
                 yield Finding(topic, State.REFUSED if refusal else State.CREATED, refusal)
+
+
+def size_limits(topics: Iterable[str], options: KafkaOptions) -> dict[str, int | None]:
+    """Return ``max.message.bytes`` of each topic that exists, or None if the brokers do not report it.
+
+    Raises ``BrokerUnavailable``.
+    """
+    with _admin(options) as admin:
+        existing = admin.list_topics(timeout=_TIMEOUT).topics
+        limits = {
+            name: _config(admin, name).get(_SIZE_LIMIT) for name in topics if name in existing
+        }
+    return {name: int(limit) if limit else None for name, limit in limits.items()}
+
+
+@contextmanager
+def _admin(options: KafkaOptions) -> Iterator[AdminClient]:
+    """Create an admin client, and turn its errors into ``BrokerUnavailable``."""
+    handshakes = Handshakes()
+    try:
+        admin = AdminClient(options.admin_config() | {"error_cb": handshakes.note})
+    except (KafkaException, TypeError, ValueError) as error:
+        raise refused_config(error, options) from None
+    try:
+        yield admin
     except KafkaException as error:
         reason = in_words(handshakes.cause_of(error, admin))
         raise BrokerUnavailable(f"Kafka at {options.address}: {reason}.") from None
 
 
-def _difference(admin: AdminClient, topic: KafkaTopic, partitions: int) -> str:
-    if topic.partitions not in (None, partitions):
-        return f"it has {partitions} partitions, not {topic.partitions}"
-    if not topic.config:
-        return ""
-    resource = ConfigResource(ResourceType.TOPIC, topic.name)
+def _config(admin: AdminClient, topic: str) -> dict[str, str | None]:
+    """Return the topic's configuration, which is empty without the permission to read it."""
+    resource = ConfigResource(ResourceType.TOPIC, topic)
     (answer,) = admin.describe_configs([resource], request_timeout=_TIMEOUT).values()
     try:
-        config = answer.result()
+        return {name: entry.value for name, entry in answer.result().items()}
     except KafkaException as error:
         if error_name(error) in BROKER_DOWN | TIMED_OUT:
             raise
-        return ""  # without the permission to ask nobody knows
+        return {}
+
+
+def _difference(admin: AdminClient, topic: KafkaTopic, partitions: int) -> str:
+    if topic.partitions not in (None, partitions):
+        return f"it has {partitions} partitions, not {topic.partitions}"
+    config = _config(admin, topic.name) if topic.config else {}
     return ", ".join(
-        f"its {name} is {config[name].value}, not {wanted}"
+        f"its {name} is {config[name]}, not {wanted}"
         for name, wanted in topic.config.items()
-        if name in config and config[name].value != wanted
+        if name in config and config[name] != wanted
     )
 
 
 def _create(admin: AdminClient, topic: KafkaTopic, replication_factor: int | None) -> str:
     """Make the topic. Why the brokers refuse it; empty: it is there."""
-    new = NewTopic(
-        topic.name, topic.partitions or -1, replication_factor or -1, config=dict(topic.config)
-    )
+    config = dict(topic.config)
+    if topic.max_message_bytes:
+        config[_SIZE_LIMIT] = str(topic.max_message_bytes)
+    new = NewTopic(topic.name, topic.partitions or -1, replication_factor or -1, config=config)
     (answer,) = admin.create_topics([new], request_timeout=_TIMEOUT).values()
     try:
         answer.result()

@@ -7,14 +7,15 @@ That is a CloudEvent in binary mode, as docs/reference/wire-format.md has it.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 
 from django_outbox.cloudevents import PACKED_HEADERS, SPECVERSION
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.capturing import Log
+from django_outbox.databases.capturing import Log, Requirement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.publishers.broker import ConnectorTarget
+from django_outbox.publishers.broker import Broker, BrokerUnavailable, ConnectorTarget
 from django_outbox.publishers.registry import broker_of, publisher_class
-from django_outbox.routing import Kind, pattern_regex
+from django_outbox.routing import Kind, Routes, pattern_regex
 
 #: Column -> CloudEvents attributes.
 _ATTRIBUTES = {
@@ -41,15 +42,34 @@ def connector_target() -> ConnectorTarget:
 
     Raises ``ImproperlyConfiguredOutbox`` where there is none, or Debezium cannot replace their publisher.
     """
+    broker, routes = _broker_and_routes()
+    return broker.connector_target(routes)
+
+
+def broker_findings() -> Sequence[Requirement]:
+    """Ask the broker for what the connector needs there. Raises ``ImproperlyConfiguredOutbox``."""
+    if not outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
+        text = "No route has 'published_by': 'debezium', so the broker is not checked."
+        return [Requirement(text, is_verified=False)]
+    broker, routes = _broker_and_routes()
+    broker.connector_target(routes)  # refuses routes that the connector cannot publish
+    try:
+        return broker.connector_findings(routes)
+    except BrokerUnavailable as error:
+        return [Requirement(str(error), "Make sure that the broker is running and reachable.")]
+
+
+def _broker_and_routes() -> tuple[Broker, Routes]:
     settings = outbox_settings()
     routes = settings.routes.of_kind(Kind.DEBEZIUM)
     if not routes.routes:
         raise ImproperlyConfiguredOutbox(
             "No route of OUTBOX['ROUTES'] says 'published_by': 'debezium': there is nothing for a connector."
+            " To set one up before you deploy the route, run this command with the new settings."
         )
     alias = routes.routes[0].publisher
     if broker := broker_of(alias):
-        return broker.connector_target(routes)
+        return broker, routes
     backend = publisher_class(settings.publishers[alias].backend)
     raise ImproperlyConfiguredOutbox(
         f"OUTBOX['ROUTES'] has Debezium publish to {alias!r}, a {backend.__name__}: it reaches RabbitMQ and Kafka."
@@ -70,6 +90,7 @@ def connect_json(log: Log, to: ConnectorTarget) -> str:
         **log.connector,
         "database.password": "${env:DATABASE_PASSWORD}",
         **history,
+        **{f"producer.override.{name}": value for name, value in to.producer.items()},
         **{f"{part}.converter": _STRINGS for part in _PARTS},
         **_transforms(to),
     }
@@ -92,6 +113,7 @@ def server_properties(log: Log, to: ConnectorTarget) -> str:
     formats = dict.fromkeys(_PARTS, "json") | {f"{part}.class": _STRINGS for part in _PARTS}
     properties = {
         **{f"debezium.sink.{name}": value for name, value in to.sink.items()},
+        **{f"debezium.sink.kafka.producer.{name}": value for name, value in to.producer.items()},
         **{f"debezium.source.{name}": value for name, value in source.items()},
         **{f"debezium.format.{name}": value for name, value in formats.items()},
         **{f"debezium.{name}": value for name, value in _transforms(to).items()},

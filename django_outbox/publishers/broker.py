@@ -20,6 +20,7 @@ from django_outbox.routing import Routes
 if TYPE_CHECKING:
     from django_outbox.consumers.dead_letters import DeadLetterStore
     from django_outbox.consumers.receiver import Receiver
+    from django_outbox.databases.capturing import Requirement
 
 
 class Broker(Protocol):
@@ -68,6 +69,10 @@ class Broker(Protocol):
     def connector_target(self, routes: Routes) -> ConnectorTarget:
         """What Debezium needs to publish these routes as the publisher would."""
 
+    def connector_findings(self, routes: Routes) -> Sequence[Requirement]:
+        """Ask the broker whether Debezium can publish these routes to it. Raises ``BrokerUnavailable``."""
+        return ()
+
 
 @dataclass(frozen=True, slots=True)
 class Bindings:
@@ -107,6 +112,8 @@ class ConnectorTarget:
     sink: Mapping[str, str]
     headers: Mapping[str, str] = field(default_factory=dict)
     """Constant headers that every message needs beside the CloudEvents attributes."""
+    producer: Mapping[str, str] = field(default_factory=dict)
+    """Properties that Kafka's Java producer needs, in Kafka Connect and in Debezium Server."""
 
     @property
     def is_kafka(self) -> bool:

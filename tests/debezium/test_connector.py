@@ -18,6 +18,7 @@ from django.db import connection, transaction
 
 from django_outbox import Message, enqueue
 from django_outbox.amqp import from_amqp
+from django_outbox.databases.capturing import heartbeat_topic
 from django_outbox.kafka.records import KafkaRecord, from_kafka, properties_of
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.changes import replay
@@ -204,18 +205,24 @@ def test_kafka_gets_the_same_messages_whoever_publishes_them(
         "BACKEND": "django_outbox.publishers.kafka.KafkaPublisher",
         "SERVERS": kafka.address,
         "TOPICS": {"invoice.*": topic, "#": "others"},
+        "CONFIG": {"message.max.bytes": 2_000_000},
     }
     outbox_settings(PUBLISHERS={"default": publisher}, ROUTES=BY_DEBEZIUM)
+    call_command("outbox_topology", stdout=StringIO())
     with connector(tmp_path, how, *([kafka.address] if how == "connect" else [])):
         write()
-        kafka.records(topic, 2)
+        with transaction.atomic():
+            enqueue("invoice.scanned", "x" * (1024 * 1024 - 4))  # exactly MAX_MESSAGE_BYTES
+        kafka.records(topic, 3)
+        call_command("outbox_debezium", "--check", stdout=StringIO())
+        assert kafka.records(heartbeat_topic("default"), 1)
     outbox_settings(ROUTES=BY_RELAY)
     replay(OutboxMessage.objects.all())
-    assert Relay(logical_database).drain().published == 2
-    records = kafka.records(topic, 4)
+    assert Relay(logical_database).drain().published == 3
+    records = kafka.records(topic, 6)
     messages = []
     for each in records:
         record = KafkaRecord(each.key(), each.value(), tuple(each.headers()))
         messages.append(from_kafka(record, properties_of(record, None)))
-    assert messages[:2] == messages[2:]
+    assert messages[:3] == messages[3:]
     assert [record.key() for record in records[:1]] == [b"17/\xc3\xbc"]

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from itertools import chain
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db import Error as DatabaseError
 
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.capturing import Log, log_class
+from django_outbox.databases.capturing import SLOT_WAIT, Log, log_class
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.operations.debezium import connect_json, connector_target, server_properties
+from django_outbox.operations.debezium import (
+    broker_findings,
+    connect_json,
+    connector_target,
+    server_properties,
+)
 
 
 class Command(BaseCommand):
@@ -35,16 +41,26 @@ class Command(BaseCommand):
         parser.add_argument(
             "--check",
             action="store_true",
-            help="Instead, ask the database for what Debezium needs, and how far it has read. Exits with 1 where"
-            " something is wrong.",
+            help="Instead of printing the configuration, check that the database and Kafka have what Debezium"
+            " needs and that the connector makes progress. Exits with 1 if something is wrong.",
+        )
+        parser.add_argument(
+            "--wait",
+            type=int,
+            default=SLOT_WAIT,
+            metavar="SECONDS",
+            help="With --check on PostgreSQL: the longest time to wait for the replication slot to advance."
+            f" 0 skips this check. Default: {SLOT_WAIT}.",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if options["wait"] < 0:
+            raise CommandError("--wait must be 0 or more seconds.")
         try:
             alias = outbox_alias()
             log = log_class(alias)(alias, options["user"])
             if options["check"]:
-                self._check(log)
+                self._check(log, options["wait"])
                 return
             to = connector_target()
             to_server = options["server"] or not to.is_kafka
@@ -55,12 +71,13 @@ class Command(BaseCommand):
             kind = type(error.__cause__ or error).__name__
             raise CommandError(f"The database cannot be asked ({kind}).") from error
 
-    def _check(self, log: Log) -> None:
-        findings = list(log.findings())
-        for finding in findings:
-            self.stdout.write(f"{'WRONG' if finding.remedy else 'ok':<5}  {finding.text}")
+    def _check(self, log: Log, wait: float) -> None:
+        total = wrong = 0
+        for finding in chain(broker_findings(), log.findings(wait)):
+            verdict = "WRONG" if finding.remedy else "ok" if finding.is_verified else "note"
+            self.stdout.write(f"{verdict:<5}  {finding.text}")
             if finding.remedy:
                 self.stdout.write(f"       {finding.remedy}")
-        wrong = sum(bool(finding.remedy) for finding in findings)
+            total, wrong = total + 1, wrong + bool(finding.remedy)
         if wrong:
-            raise CommandError(f"{wrong} of {len(findings)} are not as Debezium needs them.")
+            raise CommandError(f"{wrong} of {total} are not as Debezium needs them.")
