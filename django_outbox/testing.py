@@ -14,8 +14,13 @@ from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import PurePath
 from typing import Any, ClassVar
 from uuid import UUID
+
+from django.db import connections
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
+from django.test import TransactionTestCase
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
@@ -115,6 +120,8 @@ class Outbox:
         before the commit, and get the message again.
         """
         __tracebackhide__ = True
+        # First, so that a test that may not use this database fails before a relay exists.
+        self._leave_to_relays()
         recorder = _Recorder(
             LocalPublisher("local", _LOCAL) if publisher is None else publisher,
             twice=twice,
@@ -128,7 +135,6 @@ class Outbox:
                 settings=_for_draining(outbox_settings()),
                 publisher_for=lambda alias: recorder,
             )
-            self._leave_to_relays()
             relay.drain()
             while self._leave_to_relays() or recorder.deliver_held():
                 relay.drain()
@@ -160,10 +166,50 @@ class Outbox:
         return OutboxMessage.objects.using(outbox_alias())
 
 
+class _GuardedOutbox(Outbox):
+    """The outbox of a test that did not declare its database, and so may be connected to the real one."""
+
+    def __init__(self, remedy: str) -> None:
+        self._remedy = remedy
+
+    def refuse_real_database(self) -> None:
+        """Raise ``AssertionError`` unless the outbox's alias points to a test database."""
+        __tracebackhide__ = True
+        alias = outbox_alias()
+        if not _is_test_database(alias):
+            raise AssertionError(
+                f"No test database was created for the alias {alias!r}, so this test would use"
+                f" the real outbox. {self._remedy}"
+            )
+
+    def _rows(self) -> OutboxMessageQuerySet:
+        self.refuse_real_database()
+        return super()._rows()
+
+
+def _is_test_database(alias: str) -> bool:
+    """Return whether the database has a name that Django gives to test databases and their clones."""
+    settings = connections[alias].settings_dict
+    name, test_name = str(settings["NAME"]), settings["TEST"].get("NAME")
+    if test_name:
+        path = PurePath(test_name)
+        if name == str(test_name) or name.startswith(f"{path.with_suffix('')}_"):
+            return True
+    return name.startswith((TEST_DATABASE_PREFIX, ":memory:", "file:memorydb_"))
+
+
 class OutboxTestMixin:
     """``class InvoiceTests(OutboxTestMixin, TestCase)``: gives the tests ``self.outbox``."""
 
     outbox: ClassVar[Outbox] = Outbox()
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Guard the outbox of a class for which test runners do not reliably create a test database."""
+        super().__init_subclass__(**kwargs)
+        if type(cls.outbox) in (Outbox, _GuardedOutbox):
+            remedy = f"Derive {cls.__name__} from django.test.TestCase or TransactionTestCase."
+            has_database = issubclass(cls, TransactionTestCase)
+            cls.outbox = Outbox() if has_database else _GuardedOutbox(remedy)
 
     def setUp(self) -> None:
         """Start with an empty ``locmem.outbox``."""
