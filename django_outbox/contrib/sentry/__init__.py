@@ -16,11 +16,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 import sentry_sdk
 
+from django_outbox.contrib.sentry.spans import Attributes, child_span, continuing_span
 from django_outbox.messages import HeaderValue, Message
 from django_outbox.observers import Consuming, Observer, add_observer, remove_observer
 
@@ -28,7 +29,6 @@ __all__ = ["SentryObserver", "install", "uninstall"]
 
 SENTRY_TRACE: Final = "sentry-trace"
 BAGGAGE: Final = "baggage"
-ORIGIN: Final = "auto.queue.django_outbox"
 
 
 class SentryObserver(Observer):
@@ -40,9 +40,7 @@ class SentryObserver(Observer):
         """The trace that the producer is in; nothing where the caller gave one of its own."""
         if SENTRY_TRACE in given or not sentry_sdk.is_initialized():
             return {}
-        with sentry_sdk.start_span(op="queue.publish", name=topic, origin=ORIGIN) as span:
-            span.set_data("messaging.message.id", str(message_id))
-            span.set_data("messaging.destination.name", topic)
+        with child_span("queue.publish", topic, _identity(topic, message_id)):
             carried = {
                 SENTRY_TRACE: sentry_sdk.get_traceparent(),
                 BAGGAGE: sentry_sdk.get_baggage(),
@@ -55,49 +53,32 @@ class SentryObserver(Observer):
         if not sentry_sdk.is_initialized():
             yield
             return
-        with (
-            _trace(consuming),
-            sentry_sdk.start_span(
-                op="queue.process", name=consuming.consumer, origin=ORIGIN
-            ) as span,
-        ):
-            if len(consuming.messages) == 1:
-                _describe(span, consuming.messages[0])
+        # A batch has no single producer, so it starts a trace of its own.
+        first, *others = consuming.messages
+        attributes, headers = ({}, {}) if others else (_attributes(first), _carried(first))
+        with continuing_span("queue.process", consuming.consumer, attributes, headers):
             yield
 
 
-@contextmanager
-def _trace(consuming: Consuming) -> Iterator[None]:
-    """Start a Sentry transaction, unless one is active: a Celery task's, for example."""
-    if sentry_sdk.get_current_span() is not None:
-        yield
-        return
-    with sentry_sdk.isolation_scope():
-        found = [_carried(message) for message in consuming.messages]
-        headers = found[0] if len(found) == 1 else {}
-        transaction = sentry_sdk.continue_trace(
-            headers, op="queue.process", name=consuming.consumer, source="task", origin=ORIGIN
-        )
-        with sentry_sdk.start_transaction(transaction):
-            yield
+def _carried(message: Message) -> dict[str, str]:
+    found = {name: message.headers.get(name) for name in (SENTRY_TRACE, BAGGAGE)}
+    return {name: value for name, value in found.items() if isinstance(value, str)}
 
 
-def _carried(message: Message) -> dict[str, Any]:
-    return {
-        name: message.headers[name]
-        for name in (SENTRY_TRACE, BAGGAGE)
-        if isinstance(message.headers.get(name), str)
+def _identity(topic: str, message_id: UUID) -> Attributes:
+    return {"messaging.message.id": str(message_id), "messaging.destination.name": topic}
+
+
+def _attributes(message: Message) -> Attributes:
+    attributes = {
+        **_identity(message.topic, message.id),
+        "messaging.message.body.size": len(message.body.encode()),
+        "messaging.message.retry.count": message.attempt - 1,
     }
-
-
-def _describe(span: Any, message: Message) -> None:
-    span.set_data("messaging.message.id", str(message.id))
-    span.set_data("messaging.destination.name", message.topic)
-    span.set_data("messaging.message.body.size", len(message.body.encode()))
-    span.set_data("messaging.message.retry.count", message.attempt - 1)
     if message.created_at is not None:
-        under_way = datetime.now(UTC) - message.created_at
-        span.set_data("messaging.message.receive.latency", under_way.total_seconds() * 1000)
+        latency = datetime.now(UTC) - message.created_at
+        attributes["messaging.message.receive.latency"] = latency.total_seconds() * 1000
+    return attributes
 
 
 _observer = SentryObserver()

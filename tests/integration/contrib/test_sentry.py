@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 import sentry_sdk
@@ -18,10 +23,15 @@ from django_outbox.contrib.sentry.apps import SentryConfig
 from django_outbox.observers import is_observed
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received
+from tests.support.pages import section
 from tests.support.plants import plant
 from tests.testapp.models import LedgerEntry
 
 __all__ = ["plant"]
+
+
+HAS_TRANSACTIONS = hasattr(sentry_sdk, "start_transaction")
+CAN_CHOOSE = HAS_TRANSACTIONS and "trace_lifecycle" in sentry_sdk.consts.DEFAULT_OPTIONS
 
 
 class Capturing(Transport):
@@ -29,32 +39,58 @@ class Capturing(Transport):
 
     def __init__(self, options: Any = None) -> None:
         super().__init__(options)
-        self.sent: list[Any] = []
+        self.items: list[Any] = []
 
     def capture_envelope(self, envelope: Envelope) -> None:
-        self.sent += [item.payload.json for item in envelope.items if item.type == "transaction"]
+        self.items += envelope.items
+
+    def sent(self, kind: str) -> list[Any]:
+        sentry_sdk.flush()
+        return [json.loads(item.get_bytes()) for item in self.items if item.type == kind]
+
+    def spans(self, op: str = "") -> list[Any]:
+        """The spans in one form, whether they were streamed or sent in transactions."""
+        spans = []
+        for batch in self.sent("span"):
+            for span in batch["items"]:
+                data = {name: each["value"] for name, each in span["attributes"].items()}
+                spans.append({**span, "op": data.get("sentry.op", ""), "data": data})
+        for event in self.sent("transaction"):
+            spans += [{**event["contexts"]["trace"], "name": event["transaction"]}, *event["spans"]]
+        return [span for span in spans if op in ("", span["op"])]
 
 
-@pytest.fixture
-def sentry() -> Iterator[Capturing]:
+@contextmanager
+def initialised(**options: Any) -> Iterator[Capturing]:
     transport = Capturing()
     with sentry_sdk.isolation_scope():
         sentry_sdk.init(
-            "http://key@sentry.invalid/1",
+            "http://key@127.0.0.1/1",
             transport=transport,
             traces_sample_rate=1.0,
             default_integrations=False,
             auto_enabling_integrations=False,
+            **options,
         )
         outbox_sentry.install()
+        try:
+            yield transport
+        finally:
+            outbox_sentry.uninstall()
+            sentry_sdk.get_client().close()
+            sentry_sdk.get_global_scope().set_client(None)
+
+
+@pytest.fixture(params=[{}, {"trace_lifecycle": "stream"}] if CAN_CHOOSE else [{}])
+def sentry(request) -> Iterator[Capturing]:
+    with initialised(**request.param) as transport:
         yield transport
-        outbox_sentry.uninstall()
-        sentry_sdk.get_client().close()
-        sentry_sdk.get_global_scope().set_client(None)
 
 
-def spans_of(event: Any) -> list[Any]:
-    return [span for span in event["spans"] if span["op"].startswith("queue.")]
+def request_span() -> Any:
+    if HAS_TRANSACTIONS and sentry_sdk.get_client().options.get("trace_lifecycle") != "stream":
+        return sentry_sdk.start_transaction(op="http.server", name="request")
+    return sentry_sdk.traces.start_span(name="request", attributes={"sentry.op": "http.server"})
 
 
 def book(message: Message) -> None:
@@ -63,36 +99,60 @@ def book(message: Message) -> None:
 
 def test_the_trace_goes_on_in_the_consumer(database, plant, settings, sentry):
     settings.OUTBOX = plant.outbox
-    with sentry_sdk.start_transaction(op="http.server", name="issue invoice"):
+    with sentry_sdk.isolation_scope(), request_span():
         row = produce(aggregate=("invoice", "a-person-s-id"), correlation_id="a-person-s-mail")
     assert set(row.headers) == {"sentry-trace", "baggage"}
     relay_all()
     consume(plant, Consumer(name="ledger", patterns=("#",), handler=book))
-    producer, consumer = sentry.sent
-    (published,) = spans_of(producer)
-    assert published["op"] == "queue.publish"
-    trace = consumer["contexts"]["trace"]
-    assert trace["trace_id"] == producer["contexts"]["trace"]["trace_id"]
-    assert trace["parent_span_id"] == published["span_id"]
-    assert consumer["transaction"] == "ledger"
-    (processed,) = spans_of(consumer)
-    assert processed["data"]["messaging.message.id"] == str(row.message_id)
-    assert processed["data"]["messaging.message.receive.latency"] >= 0
-    assert "a-person-s" not in str(sentry.sent)
+    (published,) = sentry.spans("queue.publish")
+    root, *_ = processed = sentry.spans("queue.process")
+    assert root["trace_id"] == published["trace_id"]
+    assert root["parent_span_id"] == published["span_id"]
+    assert root["name"] == "ledger"
+    assert processed[-1]["data"]["messaging.message.id"] == str(row.message_id)
+    assert processed[-1]["data"]["messaging.message.receive.latency"] >= 0
+    assert "a-person-s" not in str(sentry.spans())
 
 
-def test_inside_another_transaction_the_span_is_part_of_it(database, sentry):
-    with sentry_sdk.start_transaction(op="queue.task.celery", name="ledger.book"):
+def test_inside_another_span_the_consumer_is_its_child(database, sentry):
+    with request_span():
         process_once(Consumer(name="ledger", handler=book), received())
-    (event,) = sentry.sent
-    assert [span["op"] for span in spans_of(event)] == ["queue.process"]
+    (outer,), (processed,) = sentry.spans("http.server"), sentry.spans("queue.process")
+    assert processed["parent_span_id"] == outer["span_id"]
 
 
-def test_a_batch_is_a_trace_of_its_own(database, sentry):
-    messages = [received(), received()]
-    process_batch(Consumer(name="ledger", handler=len, batch=10), messages, print)
-    (event,) = sentry.sent
-    assert event["contexts"]["trace"]["parent_span_id"] is None
+def test_each_batch_is_a_trace_of_its_own(database, sentry):
+    for _ in range(2):
+        messages = [received(), received()]
+        process_batch(Consumer(name="ledger", handler=len, batch=10), messages, print)
+    roots = [span for span in sentry.spans() if not span.get("parent_span_id")]
+    assert len({span["trace_id"] for span in roots}) == 2
+
+
+def test_outside_of_any_span_the_message_carries_a_trace_and_no_span_is_sent(database, sentry):
+    assert "sentry-trace" in produce().headers
+    assert sentry.spans() == []
+
+
+def test_the_privacy_options_of_the_docs_keep_variables_out_of_events():
+    text = section("howto/watching.md", "Keep personal data out of Sentry")
+    newer, older = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    options: dict[str, Any] = {}
+    recorder = SimpleNamespace(init=lambda dsn, **given: options.update(given))
+    exec(older if HAS_TRANSACTIONS else newer, {"sentry_sdk": recorder, "SENTRY_DSN": ""})
+
+    def fail(name):
+        raise ValueError
+
+    for given, is_sent in (({}, True), (options, False)):
+        with initialised(**given) as sentry:
+            name = uuid4().hex
+            try:
+                fail(name)
+            except ValueError:
+                sentry_sdk.capture_exception()
+            (event,) = sentry.sent("event")
+        assert (name in str(event)) is is_sent
 
 
 def test_a_trace_that_the_caller_gives_is_kept(database, sentry):
@@ -100,15 +160,14 @@ def test_a_trace_that_the_caller_gives_is_kept(database, sentry):
     assert produce(headers={"sentry-trace": given}).headers == {"sentry-trace": given}
 
 
-def test_a_handler_that_raises_marks_the_transaction_as_failed_and_raises_on(database, sentry):
+def test_a_handler_that_raises_marks_the_span_as_failed_and_raises_on(database, sentry):
     def handle(message: Message) -> None:
         raise ValueError("Ada Lovelace")
 
     with pytest.raises(ValueError, match="Ada"):
         process_once(Consumer(name="ledger", handler=handle), received())
-    (event,) = sentry.sent
-    assert event["contexts"]["trace"]["status"] == "internal_error"
-    assert "Ada" not in str(event)
+    assert sentry.spans()[0]["status"] in ("error", "internal_error")
+    assert "Ada" not in str(sentry.spans())
 
 
 def test_without_sentry_nothing_is_carried(database):
