@@ -7,6 +7,7 @@ from django.conf import settings
 from django.utils.module_loading import autodiscover_modules
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox import log_safety
 from django_outbox.conf import task_backends
 
 
@@ -22,6 +23,7 @@ class OutboxConfig(AppConfig):
         """Import ``events.py`` and ``consumers.py`` of every installed app, as the admin does its own."""
         from django_outbox.checks import register_checks  # needs the models
 
+        log_safety.install()
         register_checks()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit

@@ -55,6 +55,8 @@ class OutboxSettings:
     poll_interval: tuple[timedelta, timedelta] = (timedelta(seconds=0.2), timedelta(seconds=1))
     wakeup: Literal["auto", "notify", "poll"] = "auto"
     publish_on_commit: bool = False
+    show_error_details: bool | None = None
+    """None means that ``DEBUG`` decides."""
     retry: RetryPolicy = field(default_factory=RetryPolicy)
     unroutable_timeout: timedelta = timedelta(days=1)
     breaker_cap: timedelta = timedelta(seconds=30)
@@ -350,6 +352,7 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "POLL_INTERVAL": _interval,
     "WAKEUP": _one_of(_WAKEUPS, "Leave it out, and a commit wakes the relay where it can."),
     "PUBLISH_ON_COMMIT": flag,
+    "SHOW_ERROR_DETAILS": flag,
     "UNROUTABLE_TIMEOUT": _duration,
     "BREAKER_CAP": _duration,
     "SHUTDOWN_TIMEOUT": _duration,

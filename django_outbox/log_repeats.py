@@ -18,6 +18,7 @@ from datetime import timedelta
 from time import monotonic
 from typing import Final, TypeAlias
 
+from django_outbox.logs import package_loggers
 from django_outbox.times import in_words
 
 #: Seconds until the first line that counts; each further one takes twice as long as the one before.
@@ -199,7 +200,7 @@ def counting_repeats() -> Iterator[None]:
             _write(repeats.due())
 
     def add_filter() -> None:
-        for logger in _loggers():
+        for logger in package_loggers():
             logger.addFilter(repeats)
 
     add_filter()
@@ -210,19 +211,9 @@ def counting_repeats() -> Iterator[None]:
     finally:
         ended.set()
         writer.join()
-        for logger in _loggers():
+        for logger in package_loggers():
             logger.removeFilter(repeats)
         _write(repeats.due(at_the_end=True))
-
-
-def _loggers() -> list[logging.Logger]:
-    """Those of this package: a filter of a logger does not see the records of its children."""
-    found = list(logging.root.manager.loggerDict.items())
-    return [
-        logger
-        for name, logger in found
-        if name.startswith("django_outbox") and isinstance(logger, logging.Logger)
-    ]
 
 
 def _write(lines: list[logging.LogRecord]) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 import sysconfig
 import traceback
+from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Final
 
 from django_outbox.context import current_context
+from django_outbox.text import printable
 
 #: Where the standard library and installed packages are.
 _INSTALLED: Final = (
@@ -28,8 +30,31 @@ class ContextFilter(logging.Filter):
         context = current_context()
         for name in ("correlation_id", "causation_id", "consumer"):
             if not hasattr(record, name):
-                setattr(record, name, getattr(context, name))
+                setattr(record, name, printable(getattr(context, name)))
         return True
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Traceback:
+    """An argument of a log call that is written as the exception's traceback, on several lines.
+
+    The filter in log_safety.py adds the exception's message if the settings allow it.
+    """
+
+    error: BaseException
+
+    def __str__(self) -> str:
+        return where_raised(self.error)
+
+
+def package_loggers() -> list[logging.Logger]:
+    """Return the loggers of this package that exist so far."""
+    found = list(logging.root.manager.loggerDict.items())
+    return [
+        logger
+        for name, logger in found
+        if name.partition(".")[0] == "django_outbox" and isinstance(logger, logging.Logger)
+    ]
 
 
 def messages_in_words(count: int) -> str:

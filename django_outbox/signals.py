@@ -15,7 +15,7 @@ from django.dispatch import Signal
 
 from django_outbox.batches import Claimed, Dead, Retry
 from django_outbox.exceptions import is_interrupt
-from django_outbox.logs import class_name, messages_in_words, where_raised
+from django_outbox.logs import Traceback, class_name, messages_in_words
 from django_outbox.messages import Message
 
 logger = logging.getLogger("django_outbox.relay")
@@ -59,7 +59,7 @@ def notify(signal: Signal, sender: object = None, **arguments: object) -> None:
         logger.error(
             "A signal receiver raised %s. The receivers after it were not called.\n%s",
             class_name(error),
-            where_raised(error),
+            Traceback(error),
             extra={"event": "signal_receiver_failed", "error": class_name(error)},
         )
 

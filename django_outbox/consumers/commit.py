@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from django_outbox.databases import Database
 from django_outbox.exceptions import is_interrupt
-from django_outbox.logs import class_name, raised_at, where_raised
+from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.messages import Message
 
 logger = logging.getLogger("django_outbox.consumers")
@@ -48,7 +48,7 @@ def effect_transaction(
             else f"the batch that starts with {messages[0].id}",
             messages[0].topic,
             class_name(error),
-            where_raised(error),
+            Traceback(error),
             extra={
                 "event": "on_commit_failed",
                 "consumer": consumer,

@@ -52,7 +52,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import lost_connection
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import MessageInProgress, is_interrupt
-from django_outbox.logs import class_name, raised_at, where_raised
+from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
 from django_outbox.observers import Consuming, consuming
@@ -162,16 +162,16 @@ def retry_policy(consumer: Consumer) -> RetryPolicy:
 def report_failure(
     consumer: Consumer, message: Message, error: BaseException, failed: Failed
 ) -> None:
-    """Log what a handler raised, without its text, and send ``signals.consumer_failed``."""
+    """Log what a handler raised, and send ``signals.consumer_failed``."""
     is_unexpected = failed.failure is Failure.RAISED
     logger.warning(
-        "%s: %s (%r), attempt %d: %s%s",
+        "%s: %s (%r), attempt %d: %s\n%s" if is_unexpected else "%s: %s (%r), attempt %d: %s%s",
         consumer.name,
         message.id,
         message.topic,
         message.attempt,
-        failed.reason,
-        f"\n{where_raised(error)}" if is_unexpected else "",
+        failed.full_reason,
+        Traceback(error) if is_unexpected else "",
         extra=_extra(
             "consumer_failed",
             consumer,

@@ -28,6 +28,7 @@ from django_outbox.context import HandlingContext, context, fitted
 from django_outbox.databases import Database, database_for
 from django_outbox.databases.errors import is_locked_file, lost_connection
 from django_outbox.encryption.exceptions import UnknownKey, provider_outage
+from django_outbox.error_details import error_message
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
     InvalidReceivedPayload,
@@ -403,7 +404,7 @@ def failure_of(error: BaseException, alias: str) -> Failed:
         case _ if is_locked_file(error):
             return Failed(Failure.UNAVAILABLE, f"the database {alias!r} is locked")
         case _:
-            return Failed(Failure.RAISED, class_name(error))
+            return Failed(Failure.RAISED, class_name(error), details=error_message(error))
 
 
 def refuse_lost_connections(

@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum, auto
 from typing import Final, TypeAlias, assert_never
 
 from django_outbox.policies import RetryPolicy, retry_delay
+from django_outbox.text import shortened
 
 _random = random.SystemRandom()
 
 #: Characters of a reason that travels in a header.
-MAX_REASON = 200
+MAX_REASON = 800
 #: An outage waits like this many failed attempts: with the default base up to 8 s.
 _OUTAGE_ATTEMPTS = 4
 
@@ -64,6 +65,13 @@ class Failed:
     reason: str
     delay: timedelta | None = None
     """Only with POSTPONED: how long the handler wants to wait."""
+    details: str = field(default="", compare=False, repr=False)
+    """The exception's message, if the settings show it. It is kept out of ``reason``, which goes into headers."""
+
+    @property
+    def full_reason(self) -> str:
+        """Return the reason with the details, for logs and ``last_error``. Never send it to a broker."""
+        return f"{self.reason}: {self.details}" if self.details else self.reason
 
 
 Result: TypeAlias = Processed | Failed
@@ -115,7 +123,7 @@ def disposition_of(
     """Decide about one delivery. ``attempt`` counts from 1, this delivery included."""
     if isinstance(result, Processed):
         return Ack(result)
-    reason = result.reason[:MAX_REASON]
+    reason = shortened(result.reason, MAX_REASON)
     match result.failure:
         case Failure.POSTPONED:
             return Postpone(result.delay or policy.base, reason)

@@ -40,8 +40,8 @@ from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
+from django_outbox.error_details import error_traceback
 from django_outbox.exceptions import MessageInProgress, OutboxError, is_interrupt
-from django_outbox.logs import class_name, where_raised
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
 from django_outbox.producer import enqueue, uuid7
@@ -337,11 +337,11 @@ def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
 
 
 def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:
-    """Store the error without its text, which may hold values, and whether another attempt follows."""
+    """Store the error, with its message if the settings show it, and whether another attempt follows."""
     kind = type(error)
     if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
         path = f"{kind.__module__}.{kind.__qualname__}"
-        text = f"Traceback (most recent call last):\n{where_raised(error)}\n{class_name(error)}\n"
+        text = f"{error_traceback(error)}\n"
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
     now: Any = DatabaseNow()
     run.status = TaskResultStatus.FAILED if is_final else TaskResultStatus.READY

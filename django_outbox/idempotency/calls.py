@@ -22,6 +22,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.error_details import error_summary
 from django_outbox.exceptions import (
     CallInProgress,
     CallRefused,
@@ -29,9 +30,9 @@ from django_outbox.exceptions import (
     MessageInProgress,
     OutcomeUnknown,
 )
-from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
+from django_outbox.text import shortened
 from django_outbox.validation import MAX_DEPTH
 
 # Reservations: rows that are committed before the work they announce begins.
@@ -285,7 +286,7 @@ class _CallReservation:
             raise self._in_progress()
 
     def _mark_unknown(self, error: Exception) -> None:
-        kind = class_name(error)
+        kind = error_summary(error)
         # Where this cannot be written either, the lease runs out and says the same.
         with suppress(DatabaseError):
             self._finish(CallState.UNKNOWN, f"{_TOOK_EFFECT}: {kind}" if self.took_effect else kind)
@@ -344,7 +345,7 @@ class _CallReservation:
 
     def _finish(self, state: CallState, error: str) -> None:
         held = self._rows().filter(lease_token=self.token)
-        held.update(**_no_lease(state), last_error=error[:255])
+        held.update(**_no_lease(state), last_error=shortened(error, 255))
 
 
 def _no_lease(state: CallState) -> dict[str, Any]:

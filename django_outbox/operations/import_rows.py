@@ -14,8 +14,9 @@ from django.db import router
 from django.db.models import QuerySet
 
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.error_details import error_summary
 from django_outbox.exceptions import ImportStopped, RefusedMessage
-from django_outbox.logs import class_name, raised_at
+from django_outbox.logs import raised_at
 from django_outbox.producer import Event, enqueue_many
 
 #: Rows in one transaction.
@@ -70,8 +71,7 @@ def _events(batch: Sequence[Any], event_of: Callable[[Any], object]) -> Iterator
         try:
             event = event_of(row)
         except Exception as error:  # it is the user's code
-            # Its text may hold values.
-            what = f"{class_name(error)} was raised ({raised_at(error)})"
+            what = f"{error_summary(error)} was raised ({raised_at(error)})"
             raise ImportStopped(f"{_name(row)} cannot be made an event: {what}.") from error
         if not isinstance(event, Event):
             what = f"the function returned {type(event).__name__} and not an Event"

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import Any, ClassVar, Protocol, runtime_checkable
 from uuid import UUID
 
-from django_outbox.logs import where_raised
+from django_outbox.logs import Traceback
 from django_outbox.messages import Message
 
 __all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
@@ -146,14 +146,14 @@ logger = logging.getLogger(__name__)
 def unexpected_error(alias: str, error: Exception, messages: Sequence[Message]) -> list[Receipt]:
     """An outage for each of the messages: nobody knows what was sent, so all of it is sent again.
 
-    Logs where it was raised, without the error's text, which may hold a message's values.
+    Logs the traceback. The receipts name only the class, because the error's text may contain values.
     """
     reason = f"the publisher raised {type(error).__name__}"
     logger.error(
         "%r: %s.\n%s",
         alias,
         reason,
-        where_raised(error),
+        Traceback(error),
         extra={"event": "unforeseen", "publisher": alias, "reason": reason},
     )
     return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]

@@ -68,7 +68,7 @@ class LocalPublisher(InProcessPublisher):
             return Receipt(message.id, Outcome.CONFIRMED)
         outcomes = [_outcome(failed.failure) for _, failed in failures]
         worst = max(outcomes, key=_PRECEDENCE.index)
-        reason = "; ".join(f"consumer {name!r}: {failed.reason}" for name, failed in failures)
+        reason = "; ".join(f"consumer {name!r}: {failed.full_reason}" for name, failed in failures)
         return Receipt(message.id, worst, reason)
 
     def _without_consumers(self, message: Message) -> Receipt:

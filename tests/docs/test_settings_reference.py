@@ -15,7 +15,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "settings.md"
 ROW = re.compile(r"^\| `([A-Z_]+)` \| [^|]+ \| `([^|]+)` \| [^|]+ \|$", re.MULTILINE)
 DEFAULTS = dict(ROW.findall(PAGE.read_text(encoding="utf-8")))
 #: Not a literal, or nothing that the settings object keeps.
-DERIVED = {"SOURCE", "TOPOLOGY"}
+DERIVED = {"SHOW_ERROR_DETAILS", "SOURCE", "TOPOLOGY"}
 
 
 def literal(text: str) -> Any:

@@ -1,0 +1,80 @@
+"""Describe an exception for logs, ``last_error``, task results and command output.
+
+The message of an exception can contain personal data, so it is included only if ``shows_details()``.
+Nothing that this module returns may be put into the headers of a broker's message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from django.conf import settings
+
+from django_outbox.conf import outbox_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs import class_name, where_raised
+from django_outbox.text import printable, shortened
+
+#: Characters of an exception's message that are shown.
+_MAX_MESSAGE: Final = 4000
+#: Exceptions of a chain or a group that a traceback shows.
+_MAX_EXCEPTIONS: Final = 20
+_HEADING: Final = "Traceback (most recent call last):"
+
+
+def shows_details() -> bool:
+    """Return ``OUTBOX["SHOW_ERROR_DETAILS"]``, which defaults to ``DEBUG``."""
+    try:
+        chosen = outbox_settings().show_error_details
+    except ImproperlyConfiguredOutbox:
+        return False
+    return bool(settings.DEBUG) if chosen is None else chosen
+
+
+def error_message(error: BaseException) -> str:
+    """Return the exception's message as one line, or an empty string if details are hidden."""
+    if not shows_details():
+        return ""
+    try:
+        message = str(error)
+    except Exception:  # a broken __str__ must not hide the failure that is being reported
+        message = "<str() of the exception failed>"
+    return printable(shortened(message.strip(), _MAX_MESSAGE))
+
+
+def error_summary(error: BaseException) -> str:
+    """Return ``KeyError: 'currency'``, or only ``KeyError`` if details are hidden."""
+    return ": ".join(filter(None, (class_name(error), error_message(error))))
+
+
+def error_traceback(error: BaseException) -> str:
+    """Return the traceback. If details are shown, it includes messages, notes, causes and groups."""
+    if not shows_details():
+        return "\n".join(_own_lines(error))
+    return "\n".join(_chained_lines(error, set()))
+
+
+def _own_lines(error: BaseException) -> Iterator[str]:
+    if error.__traceback__ is not None:
+        yield _HEADING
+        yield from where_raised(error).split("\n")
+    yield error_summary(error)
+
+
+def _chained_lines(error: BaseException, seen: set[int]) -> Iterator[str]:
+    """Yield the lines of a traceback. ``traceback.format_exception`` would not escape the messages."""
+    if id(error) in seen or len(seen) >= _MAX_EXCEPTIONS:
+        return
+    seen.add(id(error))
+    if error.__cause__ is not None:
+        yield from _chained_lines(error.__cause__, seen)
+        yield "The above exception was the direct cause of the following exception:"
+    elif error.__context__ is not None and not error.__suppress_context__:
+        yield from _chained_lines(error.__context__, seen)
+        yield "During handling of the above exception, another exception occurred:"
+    yield from _own_lines(error)
+    yield from (f"  {printable(str(note))}" for note in getattr(error, "__notes__", ()))
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from (f"  | {line}" for line in _chained_lines(member, seen))
