@@ -46,10 +46,8 @@ def read_clock(alias: str) -> datetime:
     """What time it is for the database of this alias, in UTC."""
     connection: Any = connections[alias]
     if connection.vendor == "mongodb":
-        [found] = connection.database.aggregate(
-            [{"$documents": [{}]}, {"$project": {"now": "$$NOW"}}]
-        )
-        return as_aware(found["now"])
+        # A command is sent to the primary, whatever the connection's read preference is.
+        return as_aware(connection.database.command("hello")["localTime"])
     sql, params = sql_of_now(connection)
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT {sql}", params)

@@ -7,6 +7,7 @@ MongoDB's has labels.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from django.db import Error as DatabaseError
@@ -29,6 +30,13 @@ _GONE_NUMBERS = frozenset(
 _OVERLOADED_STATES = frozenset({"57014"})
 #: No room, no memory, temporary space; time-outs of statements (MySQL, MariaDB); a cancelled statement.
 _OVERLOADED_NUMBERS = frozenset({1021, 1037, 1038, 1041, 1114, 3024, 1969, 1317})
+
+#: MongoDB: a member is unreachable, shutting down or no longer the primary, or too few members confirmed a write.
+_MONGODB_GONE_CODES = frozenset(
+    {6, 7, 64, 89, 91, 133, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436}
+)
+#: MongoDB: another transaction has written the document (WriteConflict), or holds a lock (LockTimeout).
+_MONGODB_CONFLICT_CODES = frozenset({112, 24})
 
 #: A table or a column that does not exist.
 _UNKNOWN_STATES = frozenset({"42P01", "42703"})
@@ -62,6 +70,8 @@ def is_disconnect(error: BaseException) -> bool:
         return number in _GONE_NUMBERS
     if any(each.__name__ == "ConnectionFailure" for each in type(error.__cause__).__mro__):
         return True  # pymongo: no server that takes writes could be reached
+    if is_unknown_commit(error) or _mongodb_code(error.__cause__) in _MONGODB_GONE_CODES:
+        return True
     # libpq reports a connection that broke, or could not be made, without any state; so does a pool that
     # has none to give.
     return isinstance(error, OperationalError) and _is_of_postgresql(error)
@@ -77,14 +87,20 @@ def lost_connection(error: BaseException) -> bool:
     What is raised while such an error is handled counts as well, and so does what Django says of a
     transaction that it broke.
     """
-    seen: set[int] = set()
-    cause: BaseException | None = error
-    while cause is not None and id(cause) not in seen:
-        if is_disconnect(cause) and str(cause) not in _CLOSED_CURSOR:
-            return True
-        seen.add(id(cause))
-        cause = cause.__cause__ or cause.__context__
-    return False
+    return any(is_disconnect(each) and str(each) not in _CLOSED_CURSOR for each in _chain(error))
+
+
+def is_write_conflict(error: BaseException) -> bool:
+    """Return whether MongoDB refused a write because of another transaction, however the error was wrapped.
+
+    Other databases wait in this situation. The transaction of a killed process stays open for a minute or more.
+    """
+    return any(_mongodb_code(each) in _MONGODB_CONFLICT_CODES for each in _chain(error))
+
+
+def is_unknown_commit(error: BaseException) -> bool:
+    """Return whether MongoDB could not say if a commit succeeded, for example during a failover."""
+    return isinstance(error, DatabaseError) and _has_label(error, "UnknownTransactionCommitResult")
 
 
 def is_locked_file(error: BaseException) -> bool:
@@ -163,6 +179,27 @@ def _identity(error: DatabaseError) -> tuple[str, int | None, str]:
     number = cause.args[0] if cause.args and isinstance(cause.args[0], int) else None
     state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None) or ""
     return "" if number is not None else str(state), number, str(cause)
+
+
+def _chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error, and then the errors that caused it or were being handled when it was raised."""
+    seen: set[int] = set()
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in seen:
+        yield cause
+        seen.add(id(cause))
+        cause = cause.__cause__ or cause.__context__
+
+
+def _mongodb_code(error: BaseException | None) -> int | None:
+    """Return the server's error code, if this is an error of pymongo that has one."""
+    if not type(error).__module__.startswith("pymongo."):
+        return None
+    # A bulk write reports a write concern that was not met among its details.
+    details = getattr(error, "details", None)
+    unconfirmed = details.get("writeConcernErrors") if isinstance(details, dict) else None
+    code: int | None = unconfirmed[0]["code"] if unconfirmed else getattr(error, "code", None)
+    return code
 
 
 def _has_label(error: DatabaseError, label: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from django.apps import AppConfig, apps
-from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, post_save, pre_save
 from django.utils.translation import gettext_lazy as _
 
@@ -17,12 +16,10 @@ class MongoDBConfig(AppConfig):
 
     def ready(self) -> None:
         """Listen to what happens on databases of MongoDB. Nothing changes on others."""
-        from django_mongodb_backend.introspection import DatabaseIntrospection
-
         from django_outbox.mongodb import documents, sessions  # they need the models
 
-        DatabaseIntrospection.get_migratable_models = documents.models_with_collections
-        connection_created.connect(sessions.end_after_failed_commit)
+        documents.install()
+        sessions.install()
         if apps.is_installed("django_outbox.encryption"):
             from django_outbox.mongodb import tags
 

@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from uuid import UUID, uuid4
 
 from django.apps import apps
-from django.core.exceptions import FullResultSet
 from django.db import (
     DatabaseError,
     IntegrityError,
@@ -56,6 +55,7 @@ from django_outbox.databases.claims import (
 from django_outbox.databases.clock import as_aware, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
 from django_outbox.exceptions import EffectUndone, MessageInProgress
+from django_outbox.mongodb import compat
 from django_outbox.mongodb.documents import STATE, defaults, take_numbers
 from django_outbox.mongodb.order import BusyAggregates, selected
 from django_outbox.mongodb.sessions import database_errors
@@ -113,15 +113,14 @@ class MongoDB(Database):
 
     @property
     def is_in_transaction(self) -> bool:
-        session = self.connection.session
+        session = self._session
         return session is not None and bool(session.in_transaction)
 
     @property
     def has_transactions(self) -> bool:
         """Whether the server belongs to a replica set or a sharded cluster. Asks it."""
         with database_errors():
-            self.connection.ensure_connection()
-            hello = self.connection.connection.admin.command("hello")
+            hello = compat.client_of(self.connection).admin.command("hello")
         return "setName" in hello or hello.get("msg") == "isdbgrid"
 
     @contextmanager
@@ -143,7 +142,7 @@ class MongoDB(Database):
         except Exception:
             with suppress(DatabaseError), database_errors():
                 which = {"id": {"$in": ids}}
-                self._messages.delete_many(which, session=self.connection.session)
+                self._messages.delete_many(which, session=self._session)
             raise
         finally:
             self._thread.inserted = None
@@ -196,7 +195,7 @@ class MongoDB(Database):
         # The server has ended the transaction in which an error was raised, and says so when it is asked.
         try:
             with database_errors():
-                self._collection(STATE).find_one({"_id": "claim"}, session=self.connection.session)
+                self._collection(STATE).find_one({"_id": "claim"}, session=self._session)
         except DatabaseError as error:
             if is_retryable(error):
                 raise EffectUndone(self.alias) from error
@@ -219,7 +218,7 @@ class MongoDB(Database):
         new: dict[UUID, NewMessage] = {}
         for row in rows:
             new.setdefault(row.message_id, row)
-        collection, session = self._messages, self.connection.session
+        collection, session = self._messages, self._session
         with database_errors():
             if brought := [row.message_id.hex for row in new.values() if not row.is_fresh]:
                 known = collection.find(
@@ -270,7 +269,7 @@ class MongoDB(Database):
         inbox = self._collection("django_outbox_processedmessage")
         try:
             with self.lock_timeout(max_wait), database_errors():
-                written = inbox.bulk_write(changes, session=self.connection.session)
+                written = inbox.bulk_write(changes, session=self._session)
         except IntegrityError as error:  # committed since this transaction began
             raise HeldByWorker(max_wait) from error
         return {ids[position] for position in written.upserted_ids or ()}
@@ -294,7 +293,7 @@ class MongoDB(Database):
             changes.append(_insert_missing(key, values))
         with database_errors():
             collection = self._collection(meta.db_table)
-            collection.bulk_write(changes, session=self.connection.session)
+            collection.bulk_write(changes, session=self._session)
 
     # Claims and settles.
 
@@ -309,7 +308,7 @@ class MongoDB(Database):
             ids = _within(limits.bytes, sizes)
             if not ids:
                 return []
-            which, session = {"id": {"$in": ids}}, self.connection.session
+            which, session = {"id": {"$in": ids}}, self._session
             taken = {
                 "lease_token": lease.token.hex,
                 "lease_expires_at": now + timedelta(seconds=lease.seconds),
@@ -335,7 +334,7 @@ class MongoDB(Database):
                     [{"$set": {"now": "$$NOW"}}],
                     upsert=True,
                     return_document=ReturnDocument.AFTER,
-                    session=self.connection.session,
+                    session=self._session,
                 )
         except DatabaseError as error:
             if not is_retryable(error) or is_disconnect(error):
@@ -348,7 +347,7 @@ class MongoDB(Database):
         failed = [each.row_id for each in settled.failed]
         ids = [*settled.published, *settled.released, *settled.expired, *failed]
         with self.atomic():
-            messages, session = self._messages, self.connection.session
+            messages, session = self._messages, self._session
 
             def among(ids: Iterable[int]) -> dict[str, Any]:
                 return {"id": {"$in": list(ids)}, "lease_token": token.hex}
@@ -370,8 +369,11 @@ class MongoDB(Database):
         return held
 
     def seconds_until_due(self, limits: Limits) -> float | None:
-        waiting = self._claimable(limits).order_by("available_at", "id")
-        due = waiting.values_list("available_at", flat=True).first()
+        with (
+            database_errors()
+        ):  # The backend does not translate the errors of a cursor's later batches.
+            waiting = self._claimable(limits).order_by("available_at", "id")
+            due = waiting.values_list("available_at", flat=True).first()
         if due is None:
             return None
         return max((as_aware(due) - self._now()).total_seconds(), 0.0)
@@ -413,7 +415,8 @@ class MongoDB(Database):
     # What people ask.
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
-        with self.atomic():  # so that all of it is of one moment
+        # One transaction gives one snapshot. A commit would wait for a majority of the servers.
+        with self.rolled_back():
             return self._now(), *map(self._scalar, queries)
 
     def _scalar(self, query: ScalarQuery) -> Any:
@@ -456,7 +459,7 @@ class MongoDB(Database):
         is_in_flight = {"$gt": ["$lease_expires_at", "$$NOW"]}
         found = self._aggregate(
             parts,
-            *_match(wanted),
+            *compat.match_of(wanted),
             {"$sort": {"id": -1 if newest_first else 1}},
             *([] if most is None else [{"$limit": most}]),
             {
@@ -472,11 +475,11 @@ class MongoDB(Database):
 
     def _aggregate(self, parts: Sequence[QuerySet[Any, Any]], *stages: dict[str, Any]) -> list[Any]:
         """Run the stages on what the querysets find."""
-        first, *others = map(_pipeline, parts)
+        first, *others = map(compat.pipeline_of, parts)
         name = parts[0].model._meta.db_table
         unions = [{"$unionWith": {"coll": name, "pipeline": each}} for each in others]
         with database_errors():
-            session = self.connection.session
+            session = self._session
             pipeline = [*first, *unions, *stages]
             return list(self._collection(name).aggregate(pipeline, session=session))
 
@@ -509,6 +512,10 @@ class MongoDB(Database):
     # Names.
 
     @property
+    def _session(self) -> Any:
+        return compat.session_of(self.connection)
+
+    @property
     def _model(self) -> Any:
         return apps.get_model("django_outbox", "OutboxMessage")
 
@@ -536,24 +543,6 @@ def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str
     new = {"$literal": {"id": random.getrandbits(63), **values}}
     merged = {"$mergeObjects": [new, computed, "$$ROOT"]}
     return UpdateOne(key, [{"$replaceWith": merged}], upsert=True)
-
-
-def _pipeline(rows: QuerySet[Any, Any]) -> list[dict[str, Any]]:
-    """The stages that django-mongodb-backend makes of a queryset."""
-    compiler: Any = rows.query.get_compiler(rows.db)
-    compiler.pre_sql_setup()
-    pipeline: list[dict[str, Any]] = compiler.build_query(compiler.columns).get_pipeline()
-    return pipeline
-
-
-def _match(rows: QuerySet[Any, Any]) -> list[dict[str, Any]]:
-    """The stage of a queryset's conditions; none where it has none."""
-    compiler: Any = rows.query.get_compiler(rows.db)
-    try:
-        where: Any = rows.query.where
-        return [{"$match": where.as_mql(compiler, compiler.connection)}]
-    except FullResultSet:
-        return []
 
 
 def _within(most: int, sizes: Iterable[tuple[int, int]]) -> list[int]:

@@ -6,21 +6,21 @@ as ids, nor defaults, nor the time of its own clock to an INSERT.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
+from functools import cache
 from typing import Any, NamedTuple
 
 from django.apps import AppConfig, apps
 from django.db import connections, router
-from django.db.backends.base.introspection import BaseDatabaseIntrospection
 from django.db.models import Model, UniqueConstraint
 from django.db.models.functions import Now
-from django.db.models.sql import Query
-from pymongo import ASCENDING, IndexModel, ReturnDocument, WriteConcern
+from pymongo import ASCENDING, IndexModel, ReadPreference, ReturnDocument, WriteConcern
 
 from django_outbox.databases.clock import as_model_value
 from django_outbox.databases.indexes import VendorIndex
-from django_outbox.mongodb.sessions import database_errors
+from django_outbox.mongodb import compat
+from django_outbox.mongodb.sessions import database_errors, durable_write_concern
 
 #: The apps whose models stand in MongoDB as documents of ours.
 APPS = ("django_outbox", "django_outbox.encryption")
@@ -29,6 +29,30 @@ STATE = "django_outbox_state"
 
 
 # Collections.
+
+
+def install() -> None:
+    """Wrap the methods with which the backend finds collections."""
+    compat.wrap(compat.Method.GET_COLLECTION, _get_collection)
+    compat.wrap(compat.Method.MIGRATABLE_MODELS, _models_with_collections)
+
+
+def _get_collection(connection: Any, get: Callable[..., Any], name: str, **options: Any) -> Any:
+    """Read our collections from the primary and write them durably, also outside a transaction.
+
+    A secondary may lag, so it would show a message as pending that is published, or miss a reservation.
+    """
+    if name in _collection_names():
+        options.setdefault("read_preference", ReadPreference.PRIMARY)
+        options.setdefault("write_concern", durable_write_concern(connection))
+    return get(connection, name, **options)
+
+
+@cache
+def _collection_names() -> frozenset[str]:
+    configs = (each for each in apps.get_app_configs() if each.name in APPS)
+    tables = (model._meta.db_table for config in configs for model in config.get_models())
+    return frozenset((STATE, *tables))
 
 
 def make_collections(sender: AppConfig, using: str, **kwargs: Any) -> None:
@@ -47,9 +71,11 @@ def make_collections(sender: AppConfig, using: str, **kwargs: Any) -> None:
             database[name].create_indexes(indexes)
 
 
-def models_with_collections(introspection: Any) -> Iterator[type[Model]]:
-    """What ``flush`` empties, as Django's test cases do there. Django overlooks ours: no migration makes them."""
-    yield from BaseDatabaseIntrospection.get_migratable_models(introspection)
+def _models_with_collections(
+    introspection: Any, migratable: Callable[[Any], Iterable[type[Model]]]
+) -> Iterator[type[Model]]:
+    """Yield the models that ``flush`` empties. Django would skip ours, because no migration creates them."""
+    yield from migratable(introspection)
     for config in apps.get_app_configs():
         if config.name in APPS:
             yield from router.get_migratable_models(config, introspection.connection.alias)
@@ -154,14 +180,13 @@ def _computed(
     model: type[Model], expressions: Mapping[str, Any], connection: Any
 ) -> dict[str, Any]:
     """The values of the expressions, none of which looks at a document."""
-    query = Query(model)
-    compiler = query.get_compiler(connection=connection)
     members = {
-        name: expression.resolve_expression(query).as_mql(compiler, connection, as_expr=True)
+        name: compat.expression_of(model, expression, connection)
         for name, expression in expressions.items()
     }
     pipeline: list[dict[str, Any]] = [{"$documents": [{}]}, {"$project": members}]
-    [found] = connection.database.aggregate(pipeline)
+    primary = connection.database.with_options(read_preference=ReadPreference.PRIMARY)
+    [found] = primary.aggregate(pipeline)
     return {
         name: as_model_value(value) if isinstance(value, datetime) else value
         for name, value in found.items()

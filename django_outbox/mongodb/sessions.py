@@ -1,20 +1,30 @@
-"""Transactions of django-mongodb-backend, and their errors as Django's."""
+"""Transactions of django-mongodb-backend: their options, failed commits, and pymongo's errors as Django's."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from time import monotonic
 from typing import Any
 
 from bson.errors import BSONError
 from django.db import DatabaseError, DataError, IntegrityError
+from pymongo import ReadPreference, WriteConcern
 from pymongo.errors import BulkWriteError, DuplicateKeyError, PyMongoError
+from pymongo.read_concern import ReadConcern
 
+from django_outbox.databases.errors import is_unknown_commit
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.mongodb import compat
 
 #: What a server says that is no member of a replica set.
 _ILLEGAL_OPERATION = 20
 _DUPLICATE_KEY = 11000
+#: A commit whose result is unknown is sent at most this many times, and not again after this many seconds.
+_COMMIT_ATTEMPTS = 3
+_COMMIT_SECONDS = 10.0
+#: The read concerns that MongoDB accepts in a transaction. None is the server's default.
+_TRANSACTION_READ_CONCERNS = (None, "local", "majority", "snapshot")
 
 
 @contextmanager
@@ -42,24 +52,65 @@ def _is_duplicate(error: PyMongoError) -> bool:
     return isinstance(error, DuplicateKeyError)
 
 
-def end_after_failed_commit(*, connection: Any, **kwargs: Any) -> None:
-    """Have a commit that fails end its session, on a new connection.
+def install() -> None:
+    """Wrap the methods with which the backend starts and commits a transaction."""
+    compat.wrap(compat.Method.START_TRANSACTION, _start_transaction)
+    compat.wrap(compat.Method.COMMIT, _commit)
 
-    django-mongodb-backend keeps it: every later ``atomic()`` of the thread would write without a transaction,
-    and roll nothing back.
+
+def durable_write_concern(connection: Any) -> WriteConcern:
+    """Return the connection's write concern, raised to "majority" if a failover could undo its writes."""
+    client = compat.client_of(connection)
+    options = client.write_concern.document
+    copies = options.get("w", 1)
+    # A name is "majority" or a rule that the replica set's owner has defined.
+    if isinstance(copies, int):
+        members = len(client.topology_description.server_descriptions())
+        if copies <= max(1, members // 2):
+            options["w"] = "majority"
+    return WriteConcern(**options)
+
+
+def _start_transaction(connection: Any, start: Callable[[Any], None]) -> None:
+    """Start a transaction that runs on the primary and survives a failover, whatever the connection's options are.
+
+    The backend passes no options, so pymongo would use those of the client.
     """
-    if connection.vendor != "mongodb":
+    if compat.session_of(connection) is not None:
         return
-    commit = connection.commit_mongo
+    try:
+        start(connection)
+    except (
+        PyMongoError
+    ):  # pymongo refuses w=0. The backend would keep the session, as after a failed commit.
+        compat.discard_session(connection)
+        raise
+    session = compat.session_of(connection)
+    level = session.client.read_concern.level
+    session.abort_transaction()  # Nothing has been sent to the server yet.
+    session.start_transaction(
+        read_concern=ReadConcern(level if level in _TRANSACTION_READ_CONCERNS else "local"),
+        write_concern=durable_write_concern(connection),
+        read_preference=ReadPreference.PRIMARY,
+    )
 
-    def commit_mongo() -> None:
+
+def _commit(connection: Any, commit: Callable[[Any], None]) -> None:
+    """Commit, repeat the commit while its result is unknown, and end the session if it fails.
+
+    Repeating a commit is safe: the server applies it once. The backend keeps the session of a failed commit, so
+    every later ``atomic()`` of the thread would write without a transaction.
+    """
+    session, deadline = compat.session_of(connection), monotonic() + _COMMIT_SECONDS
+    for attempt in range(1, _COMMIT_ATTEMPTS + 1):
         try:
             with database_errors():
-                commit()
-        except DatabaseError:
-            if connection.session is not None:
-                connection.session.end_session()
-                connection.session = None
+                commit(connection)
+        except DatabaseError as error:
+            if compat.session_of(connection) is not session:
+                raise  # The commit succeeded, and an on_commit() callback raised.
+            if is_unknown_commit(error) and attempt < _COMMIT_ATTEMPTS and monotonic() < deadline:
+                continue
+            compat.discard_session(connection)
             raise
-
-    connection.commit_mongo = commit_mongo
+        return

@@ -6,32 +6,22 @@ no signal for ``update`` or ``bulk_create``: so this wraps the methods by which 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache, partialmethod
 from typing import Any
-
-from django.db.models.sql import Query
-from django_mongodb_backend.compiler import SQLInsertCompiler, SQLUpdateCompiler
-from django_mongodb_backend.schema import DatabaseSchemaEditor
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.queries import literal_to_insert
+from django_outbox.mongodb import compat
 
 
-@cache
 def install() -> None:
-    """Wrap them, once. Nothing changes for models without encrypted fields."""
-    wrappers: list[tuple[type, str, Callable[..., Any]]] = [
-        (SQLInsertCompiler, "execute_sql", _execute_insert),
-        (SQLInsertCompiler, "insert", _insert),
-        (SQLUpdateCompiler, "update", _update),
-        (DatabaseSchemaEditor, "add_field", _add_field),
-        (DatabaseSchemaEditor, "alter_field", _alter_field),
-    ]
-    for owner, name, wrapper in wrappers:
-        setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
+    """Wrap the methods with which the backend writes. Nothing changes for models without encrypted fields."""
+    compat.wrap(compat.Method.EXECUTE_INSERT, _execute_insert)
+    compat.wrap(compat.Method.INSERT, _insert)
+    compat.wrap(compat.Method.UPDATE, _update)
+    compat.wrap(compat.Method.ADD_FIELD, _add_field)
+    compat.wrap(compat.Method.ALTER_FIELD, _alter_field)
 
 
 class _Inserted:
@@ -50,8 +40,10 @@ class _Inserted:
 
 
 def _execute_insert(compiler: Any, execute: Any, returning_fields: Any = None) -> Any:
-    query = compiler.query
-    query.fields = [_Inserted(f) if isinstance(f, EncryptedField) else f for f in query.fields]
+    fields = compat.inserted_fields(compiler)
+    compat.set_inserted_fields(
+        compiler, (_Inserted(f) if isinstance(f, EncryptedField) else f for f in fields)
+    )
     return execute(compiler, returning_fields)
 
 
@@ -59,7 +51,7 @@ def _insert(
     compiler: Any, insert: Any, documents: list[dict[str, Any]], returning_fields: Any = None
 ) -> Any:
     __traceback_hide__ = True
-    fields = [each for each in compiler.query.fields if isinstance(each, _Inserted)]
+    fields = [each for each in compat.inserted_fields(compiler) if isinstance(each, _Inserted)]
     for field in fields:
         if field.blind_index is not None:
             for document in documents:
@@ -90,11 +82,11 @@ def _update(compiler: Any, update: Any, criteria: Any, pipeline: Any) -> Any:
     __traceback_hide__ = True  # The criteria may hold a value that is not sealed yet.
     if isinstance(pipeline, dict):  # With Queryable Encryption: plain values, and no stages.
         values = pipeline["$set"]
-        for field, _model, _value in compiler.query.values:
+        for field in compat.updated_fields(compiler):
             if index := _index_of(field):
                 values[index.column] = _tag_in(values[field.column])
         return update(compiler, criteria, pipeline)
-    indexes = [_index_of(field) for field, _model, _value in compiler.query.values]
+    indexes = [_index_of(field) for field in compat.updated_fields(compiler)]
     stages = [_tagging(index, compiler.connection) for index in indexes if index is not None]
     return update(compiler, criteria, [*pipeline, *stages])
 
@@ -124,7 +116,4 @@ def _tag_all(editor: Any, index: BlindIndexField) -> None:
 
 def _tagging(index: Any, connection: Any) -> dict[str, Any]:
     """The stage of an update that computes what other databases generate the column by."""
-    query = Query(index.model, alias_cols=False)
-    tag = index.expression.resolve_expression(query, allow_joins=False)
-    compiler = query.get_compiler(connection=connection)
-    return {"$set": {index.column: tag.as_mql(compiler, connection, as_expr=True)}}
+    return {"$set": {index.column: compat.expression_of(index.model, index.expression, connection)}}

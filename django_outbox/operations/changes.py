@@ -105,7 +105,8 @@ def _change(
             # Pending rows are locked. Were they passed over by a claim and the transaction taken back,
             # they would come after their successors.
             with database.transaction_between_claims():
-                return change(rows), rows.in_flight().count()
+                # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
+                return change(rows), len(rows.in_flight().values_list("id"))
 
         changed_now, in_flight_now = database.retrying(work)
         changed, in_flight, seen = changed + changed_now, in_flight + in_flight_now, seen + len(ids)

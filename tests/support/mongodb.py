@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from importlib.util import find_spec
 from typing import Any
 
@@ -42,6 +42,7 @@ class MongoDBServer:
                 "mongod",
                 *("--dbpath", self._folder, "--port", str(self.port), "--bind_ip", "127.0.0.1"),
                 *("--nounixsocket", "--wiredTigerCacheSizeGB", "0.25", *replica_set),
+                *("--setParameter", "enableTestCommands=1"),  # for failing()
             ],
             stdout=subprocess.DEVNULL,
             **user,
@@ -106,6 +107,24 @@ def another_server(*, is_standalone: bool = False) -> Iterator[MongoDBServer]:
             yield server
     finally:
         server.stop()
+
+
+def with_options(**options: Any) -> AbstractContextManager[None]:
+    """Connect ``default`` to the same database with other options of pymongo."""
+    return default_at({**connections.settings["default"], "OPTIONS": options})
+
+
+@contextmanager
+def failing(command: str, *, times: int | None = None, **how: Any) -> Iterator[None]:
+    """Make the server fail a command, so many times or always. ``how`` is the data of its failCommand."""
+    admin = connections["default"].database.client.admin
+    mode = "alwaysOn" if times is None else {"times": times}
+    data = {"failCommands": [command], **how}
+    admin.command("configureFailPoint", "failCommand", mode=mode, data=data)
+    try:
+        yield
+    finally:
+        admin.command("configureFailPoint", "failCommand", mode="off")
 
 
 @contextmanager
