@@ -18,12 +18,26 @@ class EncryptionConfig(AppConfig):
     def ready(self) -> None:
         """Register checks, look-ups and what migrations need; record the keys after each migrate."""
         # Imported here: models are not ready when Django reads this module.
-        from django_outbox.encryption import autodetector, checks, debug, fingerprints, queries
+        from django_outbox.encryption import (
+            autodetector,
+            checks,
+            debug,
+            fingerprints,
+            ordering,
+            overwrites,
+            queries,
+            rest_framework,
+            uniqueness,
+        )
 
         autodetector.register()
         checks.register()
         queries.register()
         debug.install()
+        uniqueness.install()
+        overwrites.install()
+        ordering.install()
+        rest_framework.install()
         post_migrate.connect(
             fingerprints.record_after_migrate,
             sender=self,

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from django.core.management.commands import makemigrations, migrate
 from django.db.migrations import operations as ops
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.operations.fields import FieldOperation
 
+from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.checks import check_recorded_contexts
 
@@ -23,24 +23,16 @@ _Key = tuple[str, str, str]
 
 def register() -> None:
     """Have ``makemigrations`` and ``migrate`` use this autodetector, on top of another app's."""
-    found: Any = makemigrations.Command.autodetector
-    if not issubclass(found, Autodetector):
-        # Another app's autodetector stays in force as a base class.
-        is_stock = found is MigrationAutodetector
-        found = Autodetector if is_stock else type("Autodetector", (Autodetector, found), {})
-    for module in (makemigrations, migrate):
-        # Later apps subclass the module's MigrationAutodetector, not the command's attribute.
-        module.MigrationAutodetector = module.Command.autodetector = found  # type: ignore[attr-defined]
+    compat.extend_autodetector(Autodetector)
 
 
-class Autodetector(MigrationAutodetector):
+class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
     """Django's autodetector, for blind indexes and contexts too."""
 
     # Django's own, which its type stubs leave out.
     old_field_keys: set[_Key]
     new_field_keys: set[_Key]
     generated_operations: dict[str, list[Any]]
-    _generate_removed_field: Callable[[str, str, str], None]
 
     def changes(self, *args: Any, **kwargs: Any) -> Any:
         """Detect the changes; in an interactive run, print the context that a renamed field has to name."""
@@ -86,18 +78,8 @@ class Autodetector(MigrationAutodetector):
         """Remove blind indexes too whose source changes under an old name; they are added again."""
         super().generate_removed_fields()
         for key in list(self._indexes_of_other_sources()):
-            self._generate_removed_field(*key)
+            self.remove_field(*key)
             self.old_field_keys.remove(key)
-
-    def _get_generated_field_dependencies_for_removed_field(
-        self, app_label: str, model_name: str, field_name: str
-    ) -> list[Any]:
-        """Work around Django 6's ``KeyError`` for a model that is renamed as well."""
-        before = self.renamed_models.get((app_label, model_name), model_name)
-        found = super()._get_generated_field_dependencies_for_removed_field(  # type: ignore[misc]
-            app_label, before, field_name
-        )
-        return [dependency._replace(model_name=model_name) for dependency in found]
 
     def _indexes_of_other_sources(self) -> Iterator[_Key]:
         for app_label, model_name, name in sorted(self.old_field_keys & self.new_field_keys):
@@ -113,8 +95,8 @@ class Autodetector(MigrationAutodetector):
         model = self.from_state.models.get((app_label, model_name))
         return None if model is None else model.fields.get(name)
 
-    def _sort_migrations(self) -> None:
-        super()._sort_migrations()  # type: ignore[misc]  # the stubs leave it out
+    def reorder_operations(self) -> None:
+        """Remove a blind index before its source is touched, and add it afterwards."""
         for app_label, found in self.generated_operations.items():
             for each in list(found):
                 if isinstance(each, ops.RemoveField):

@@ -8,13 +8,13 @@ alike.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import chain, compress, repeat
 from typing import Any
 
 from django.core.exceptions import EmptyResultSet, FieldError
-from django.db import IntegrityError, models, router
-from django.db.models import Case, F, Lookup, Q, Value, When
+from django.db import models
+from django.db.models import Case, F, Lookup, Value, When
 from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import GreaterThan, IsNull
@@ -60,16 +60,6 @@ class BlindIndexField(models.GeneratedField):
             serialize=False,
             **kwargs,
         )
-
-    def contribute_to_class(self, cls: Any, name: str, *args: Any, **kwargs: Any) -> None:
-        """Let Django know that the encrypted field tells rows apart, where this index is unique.
-
-        ``createsuperuser`` asks for that before it takes a name, and so does the check of USERNAME_FIELD.
-        """
-        super().contribute_to_class(cls, name, *args, **kwargs)
-        if self.unique:
-            constraint = models.UniqueConstraint(fields=[self.source_name], name=name)
-            cls._meta.total_unique_constraints.append(constraint)
 
     def check(self, **kwargs: Any) -> Any:
         """Django's checks, without asking the server for generated columns: all supported ones have them."""
@@ -288,85 +278,3 @@ def lookup_for(field: Any, name: str) -> type[Lookup[Any]]:
 
 def _placeholders(values: list[str]) -> str:
     return ", ".join(["%s"] * len(values))
-
-
-# Uniqueness. The unique index sees to it, but for two cases in which equal values may have different tags:
-# while index keys rotate, and while the column still holds clear values. Then saving an instance asks first.
-
-
-class Unsaved:
-    """A value on its way from ``pre_save`` to the database, with the instance it belongs to."""
-
-    __slots__ = ("instance", "value")
-
-    def __init__(self, value: Any, instance: models.Model) -> None:
-        self.value = value
-        self.instance = instance
-
-
-def index_may_miss_duplicates(field: Any) -> bool:
-    """Whether the values of an encrypted field must be unique, and its unique index could miss equal ones."""
-    if not any(True for _ in _uniqueness_of(field)):
-        return False
-    return allows_plaintext(field.seal_context) or len(keyring(INDEX).active) > 1
-
-
-def refuse_taken(field: Any, unsaved: Unsaved, using: str) -> None:
-    """Raise ``IntegrityError`` as the unique index would if it could tell."""
-    __traceback_hide__ = True
-    if is_taken(field, unsaved.value, unsaved.instance, using):
-        raise IntegrityError(
-            f"UNIQUE of {field.model._meta.label}.{field.blind_index.name}: another row has this"
-            " value, under another index key or not sealed yet."
-        )
-
-
-def is_taken(field: Any, value: Any, instance: models.Model, using: str | None = None) -> bool:
-    """Whether another row has this value where the model says that it must be unique."""
-    __traceback_hide__ = True
-    model = field.model
-    alias = using or instance._state.db or router.db_for_read(model, instance=instance)
-    pk = instance._get_pk_val(model._meta)
-    for others, condition in _uniqueness_of(field):
-        beside = {other.attname: getattr(instance, other.attname) for other in others}
-        if None in beside.values():
-            continue  # NULL equals nothing, so such rows never collide.
-        rows = model._base_manager.using(alias).filter(condition, **{field.name: value}, **beside)
-        if pk is not None:
-            rows = rows.exclude(pk=pk)
-        if rows.exists() and _meets_condition(condition, instance, model, alias):
-            return True
-    return False
-
-
-def _uniqueness_of(field: Any) -> Iterator[tuple[list[Any], Q]]:
-    """For each uniqueness over the field's blind index: the other fields in it, and its condition."""
-    index = field.blind_index
-    if index is None:
-        return
-    if index.unique:
-        yield [], Q()
-    meta = field.model._meta
-    for constraint in meta.constraints:
-        if isinstance(constraint, models.UniqueConstraint) and index.name in constraint.fields:
-            others = [meta.get_field(name) for name in constraint.fields if name != index.name]
-            yield others, constraint.condition or Q()
-
-
-def _meets_condition(
-    condition: Q, instance: models.Model, model: type[models.Model], using: str
-) -> bool:
-    """Whether the constraint's condition is true of the instance as it is now."""
-    __traceback_hide__ = True
-    if not condition:
-        return True
-    values = {"pk": Value(instance.pk, model._meta.pk)}
-    for field in model._meta.local_concrete_fields:
-        if not field.generated:
-            value = Value(getattr(instance, field.attname), field)
-            values |= {field.name: value, field.attname: value}
-    try:
-        # Where the answer is unknown check() says yes, but a partial index has no such row.
-        return not (~condition).check(values, using=using)
-    except FieldError:  # It looks at a generated field. Django's own validation leaves it out, too.
-        return False

@@ -21,7 +21,7 @@ from django.core.checks import CheckMessage
 from django.db import DatabaseError, connections, router, transaction
 from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
 
-from django_outbox.encryption import conf, crypto, fingerprints, normalisers, rotation
+from django_outbox.encryption import compat, conf, crypto, fingerprints, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
@@ -207,7 +207,7 @@ def _check_keys_of_values(rings: list[Keyring], alias: str) -> Iterator[CheckMes
 
 #: Options of a field that would compare or compute stored values.
 _COMPARING = [
-    *("_unique", "db_index", "primary_key", "db_collation"),
+    *("unique", "db_index", "primary_key", "db_collation"),
     *("unique_for_date", "unique_for_month", "unique_for_year"),
 ]
 
@@ -295,8 +295,9 @@ def _encrypted(model: type[Model], items: Iterable[Any]) -> list[EncryptedField]
 
 def _check_field(field: EncryptedField) -> Iterator[CheckMessage]:
     for option in _COMPARING:
-        if getattr(field, option, None):
-            yield _compares_tokens(field, f"{option.lstrip('_')}=…")
+        # A primary key is unique too, and is reported once.
+        if getattr(field, option, None) and not (option == "unique" and field.primary_key):
+            yield _compares_tokens(field, f"{option}=…")
     if field.db_default is not NOT_PROVIDED:
         text = f"{label_of(field)}: db_default would be written by the database in clear."
         yield _message("E021", text, "Use default=…, which Python seals.", field)
@@ -391,9 +392,14 @@ def _check_contexts() -> Iterator[CheckMessage]:
     if conf.settings_problems():
         return  # Reported by the check of the settings.
     known = {context.lower() for context in by_context}
-    for context in sorted(conf.encryption_settings().allow_plaintext - known):
-        text = f'OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"]: {context!r} is no encrypted field.'
-        yield _message("E027", text, "Name fields by their context, mostly app.model.field.")
+    settings = conf.encryption_settings()
+    for setting, contexts in (
+        ("ALLOW_PLAINTEXT", settings.allow_plaintext),
+        ("ALLOW_FOREIGN_TOKENS", settings.allow_foreign_tokens),
+    ):
+        for context in sorted(contexts - known):
+            text = f'OUTBOX_ENCRYPTION["{setting}"]: {context!r} is not an encrypted field.'
+            yield _message("E027", text, "Name fields by their context, usually app.model.field.")
 
 
 # Stored values: the contexts that they are sealed for, and the normalisers of their tags.
@@ -490,7 +496,7 @@ def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) ->
         for context in (own, *known):
             with suppress(EncryptionError):
                 crypto.open_stored(raw, ring, context)
-                if context != own:
+                if context not in (own, source.field.original_context):
                     return context
                 break
     return None
@@ -552,12 +558,9 @@ def check_admin(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Every registered admin class, its inlines left out: they neither search nor sort."""
     if not apps.is_installed("django.contrib.admin"):
         return []
-    from django.contrib.admin.sites import all_sites  # only where the admin is installed
-
-    registered = [admin for site in all_sites for admin in site._registry.values()]
     return [
         message
-        for admin in registered
+        for admin in compat.registered_admins()
         if app_configs is None or admin.opts.app_config in app_configs
         for message in _check_admin_class(admin)
     ]
@@ -578,8 +581,8 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
     sortable = admin.list_display if admin.sortable_by is None else admin.sortable_by
     for field in _encrypted(admin.model, sortable):
         text = (
-            f"{name}: the list can be sorted by {field.name!r}, which is encrypted; the click would be an"
-            " error."
+            f"{name}: the list can be sorted by {field.name!r}, which is encrypted; the click has no"
+            " effect."
         )
         hint = "Leave the field out of sortable_by (or list_display)."
         yield _message("W030", text, hint, type(admin))

@@ -37,7 +37,7 @@ from django_outbox.encryption.providers import (
 #: The ring that seals values, and the ring that makes blind-index tags.
 DEFAULT, INDEX = "default", "index"
 RINGS = (DEFAULT, INDEX)
-_KEYS = ("KEYRINGS", "TOPIC_KEYS", "ON_ERROR", "ALLOW_PLAINTEXT")
+_KEYS = ("KEYRINGS", "TOPIC_KEYS", "ON_ERROR", "ALLOW_PLAINTEXT", "ALLOW_FOREIGN_TOKENS")
 
 _rings: dict[str, Keyring] = {}
 _topic_keys: dict[str, tuple[Key, ...]] = {}
@@ -56,6 +56,8 @@ class EncryptionSettings:
     on_error: Literal["raise", "sentinel"] = "raise"
     #: Contexts (``crm.customer.tax_id``, in lower case) whose columns may still hold clear values.
     allow_plaintext: frozenset[str] = frozenset()
+    #: Contexts whose plaintext may look like the ciphertext of another library.
+    allow_foreign_tokens: frozenset[str] = frozenset()
 
 
 def encryption_settings() -> EncryptionSettings:
@@ -199,18 +201,26 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
         problem = 'OUTBOX_ENCRYPTION["ON_ERROR"] must be "raise" or "sentinel".'
         hint = '"raise" is the default; "sentinel" shows a mask in place of an unreadable value.'
         problems.append((problem, hint))
-    contexts = raw.get("ALLOW_PLAINTEXT", ())
-    if isinstance(contexts, str) or not isinstance(contexts, Collection):
-        problem = 'OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"] must be a list of fields.'
-        problems.append((problem, 'For example ["crm.customer.tax_id"].'))
-        contexts = ()
     parsed = EncryptionSettings(
         providers=_providers(raw, "KEYRINGS", problems),
         topic_providers=_providers(raw, "TOPIC_KEYS", problems),
         on_error=on_error,
-        allow_plaintext=frozenset(str(context).lower() for context in contexts),
+        allow_plaintext=_contexts(raw, "ALLOW_PLAINTEXT", problems),
+        allow_foreign_tokens=_contexts(raw, "ALLOW_FOREIGN_TOKENS", problems),
     )
     return parsed, tuple(problems)
+
+
+def _contexts(
+    settings: Mapping[str, Any], setting: str, problems: list[tuple[str, str]]
+) -> frozenset[str]:
+    """Return the contexts that a setting lists, in lower case."""
+    contexts = settings.get(setting, ())
+    if isinstance(contexts, str) or not isinstance(contexts, Collection):
+        problem = f'OUTBOX_ENCRYPTION["{setting}"] must be a list of fields.'
+        problems.append((problem, 'For example ["crm.customer.tax_id"].'))
+        return frozenset()
+    return frozenset(str(context).lower() for context in contexts)
 
 
 def _providers(

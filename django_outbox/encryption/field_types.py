@@ -22,9 +22,9 @@ from django.utils import timezone
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.encryption import compat
 from django_outbox.encryption.fields import EncryptedField
-
-# Django's fields are generic in the type stubs only, hence the ignored type-arg below.
+from django_outbox.encryption.overwrites import has_mask
 
 
 def _type_error(field: EncryptedField, expected: str, value: object) -> TypeError:
@@ -47,7 +47,7 @@ class _Textual(EncryptedField):
         return plaintext.decode()
 
 
-class EncryptedTextField(_Textual, models.TextField):  # type: ignore[type-arg]
+class EncryptedTextField(_Textual, models.TextField):
     """Text of any length. ``max_length``, if given, is validated on the clear text."""
 
     description = _("Encrypted text")
@@ -58,19 +58,19 @@ class EncryptedTextField(_Textual, models.TextField):  # type: ignore[type-arg]
             self.validators.append(MaxLengthValidator(self.max_length))
 
 
-class EncryptedCharField(_Textual, models.CharField):  # type: ignore[type-arg]
+class EncryptedCharField(_Textual, models.CharField):
     """Short text. ``max_length`` is validated on the clear text; the column has no limit."""
 
     description = _("Encrypted string")
 
 
-class EncryptedEmailField(_Textual, models.EmailField):  # type: ignore[type-arg]
+class EncryptedEmailField(_Textual, models.EmailField):
     """An e-mail address."""
 
     description = _("Encrypted e-mail address")
 
 
-class EncryptedIntegerField(EncryptedField, models.IntegerField):  # type: ignore[type-arg]
+class EncryptedIntegerField(EncryptedField, models.IntegerField):
     """A whole number of any size; sealed as its decimal digits."""
 
     description = _("Encrypted integer")
@@ -79,8 +79,7 @@ class EncryptedIntegerField(EncryptedField, models.IntegerField):  # type: ignor
     @cached_property
     def validators(self) -> Any:
         """The field's own; the column is text and sets no bounds."""
-        own: list[Any] = vars(self)["_validators"]
-        return [*self.default_validators, *own]
+        return [*self.default_validators, *compat.declared_validators(self)]
 
     def to_plaintext(self, value: Any) -> str:
         """Its decimal digits."""
@@ -97,7 +96,7 @@ class EncryptedIntegerField(EncryptedField, models.IntegerField):  # type: ignor
         return int(plaintext)
 
 
-class EncryptedDecimalField(EncryptedField, models.DecimalField):  # type: ignore[type-arg]
+class EncryptedDecimalField(EncryptedField, models.DecimalField):
     """A decimal number, rounded to ``decimal_places`` as PostgreSQL and MySQL do it: 1.005 to 1.01."""
 
     description = _("Encrypted decimal number")
@@ -106,7 +105,7 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):  # type: ignor
     def to_plaintext(self, value: Any) -> str:
         """Its digits, with exactly ``decimal_places`` after the point."""
         try:
-            number = super().to_python(value)
+            number = models.DecimalField.to_python(self, value)
         except ValidationError:
             raise _type_error(self, "a decimal number", value) from None
         try:
@@ -129,7 +128,7 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):  # type: ignor
             raise ValueError from None
 
 
-class EncryptedBooleanField(EncryptedField, models.BooleanField):  # type: ignore[type-arg]
+class EncryptedBooleanField(EncryptedField, models.BooleanField):
     """True or False; sealed as ``1`` or ``0``."""
 
     description = _("Encrypted boolean")
@@ -142,7 +141,7 @@ class EncryptedBooleanField(EncryptedField, models.BooleanField):  # type: ignor
     def to_plaintext(self, value: Any) -> str:
         """``1`` or ``0``: both of one length, since a token shows how long its value is."""
         try:
-            truth = super().to_python(value)
+            truth = models.BooleanField.to_python(self, value)
         except ValidationError:
             truth = None
         if truth is None:  # Django's field reads an empty string as None where it may be NULL.
@@ -160,7 +159,7 @@ class EncryptedBooleanField(EncryptedField, models.BooleanField):  # type: ignor
         return super().from_clear({"true": "True", "false": "False"}.get(text, text))
 
 
-class EncryptedDateField(EncryptedField, models.DateField):  # type: ignore[type-arg]
+class EncryptedDateField(EncryptedField, models.DateField):
     """A date; sealed as ``YYYY-MM-DD``."""
 
     description = _("Encrypted date")
@@ -172,7 +171,7 @@ class EncryptedDateField(EncryptedField, models.DateField):  # type: ignore[type
     def to_plaintext(self, value: Any) -> str:
         """ISO 8601."""
         try:
-            day: date = super().to_python(value)
+            day: date = models.DateField.to_python(self, value)
         except (ValidationError, TypeError):
             raise _type_error(self, "a date", value) from None
         return day.isoformat()
@@ -182,7 +181,7 @@ class EncryptedDateField(EncryptedField, models.DateField):  # type: ignore[type
         return date.fromisoformat(plaintext.decode())
 
 
-class EncryptedDateTimeField(EncryptedField, models.DateTimeField):  # type: ignore[type-arg]
+class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
     """A date and time; aware ones are sealed in UTC and read back aware while ``USE_TZ`` is on."""
 
     description = _("Encrypted date and time")
@@ -297,7 +296,7 @@ class EncryptedBinaryField(EncryptedField):
         """Text in base64, as serialisers write it, is turned into bytes."""
         __traceback_hide__ = True
         value = super().to_python(value)
-        if not isinstance(value, str):
+        if not isinstance(value, str) or has_mask(value):
             return value
         try:
             return b64decode(value.encode("ascii"), validate=True)

@@ -22,15 +22,8 @@ from django.db import DatabaseError, models
 from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.encryption import crypto
-from django_outbox.encryption.blind_index import (
-    BlindIndexField,
-    Unsaved,
-    index_may_miss_duplicates,
-    is_taken,
-    lookup_for,
-    refuse_taken,
-)
+from django_outbox.encryption import crypto, overwrites, uniqueness
+from django_outbox.encryption.blind_index import BlindIndexField, lookup_for
 from django_outbox.encryption.conf import allows_plaintext, encryption_settings, keyring
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.exceptions import (
@@ -43,6 +36,8 @@ from django_outbox.encryption.fingerprints import (
     known_fingerprints,
     verify_for_writing,
 )
+from django_outbox.encryption.foreign_tokens import foreign_format
+from django_outbox.encryption.keyrings import Keyring
 from django_outbox.encryption.masking import (
     MASK,
     SavedMask,
@@ -51,7 +46,6 @@ from django_outbox.encryption.masking import (
     carries_stored,
     masking,
     must_open,
-    refuse_mask,
 )
 from django_outbox.encryption.queries import EncryptedCol, expression_to_save, stored_text
 
@@ -77,7 +71,7 @@ class OwnContext(str):
     __hash__ = str.__hash__
 
 
-class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the stubs only
+class EncryptedField(models.Field):
     """The first base of every encrypted field; the second is Django's field of the same type.
 
     ``context`` names the column for ever and is part of what is authenticated: ``app.model.field``
@@ -90,6 +84,9 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
     default_error_messages = {"invalid_choice": _("The value is not a valid choice.")}
     #: Whether a blind index over values of this type makes sense.
     can_be_indexed = True
+    descriptor_class = overwrites.EncryptedAttribute
+    #: If this field is a copy in a history table, the context of the field that it was copied from.
+    original_context: str | None = None
 
     def __init__(
         self, *args: Any, context: str | Mapping[str, str] | None = None, **kwargs: Any
@@ -121,6 +118,9 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         self, cls: type[models.Model], name: str, *args: Any, **kw: Any
     ) -> None:
         """Take the context from the model, unless it is pinned. Each child of an abstract model has its own."""
+        copied_from = getattr(self, "model", None)
+        if copied_from is not None and not copied_from._meta.abstract:
+            self.original_context = self.seal_context
         super().contribute_to_class(cls, name, *args, **kw)
         for cached in ("blind_index", "cached_col"):  # of the model that the field was copied from
             self.__dict__.pop(cached, None)
@@ -155,6 +155,40 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         """The value of a column that is not sealed yet. Raises ``ValidationError`` or ``ValueError``."""
         return super().to_python(text)
 
+    def read_plaintext(self, raw: str) -> Any:
+        """Return the value of a text that is not encrypted yet.
+
+        Raises ``PlaintextFound`` if the text is another library's ciphertext.
+        """
+        __traceback_hide__ = True
+        if name := self._foreign_format(raw):
+            raise PlaintextFound(
+                f"the column holds {name} ciphertext of another library, not plaintext. Decrypt it"
+                " with that library first. If such texts really are the values, list the field in"
+                ' OUTBOX_ENCRYPTION["ALLOW_FOREIGN_TOKENS"].',
+                place=self.seal_context,
+            )
+        return self.from_clear(raw)
+
+    def _foreign_format(self, raw: str) -> str | None:
+        __traceback_hide__ = True
+        is_allowed = self.seal_context.lower() in encryption_settings().allow_foreign_tokens
+        return None if is_allowed else foreign_format(raw)
+
+    def decrypt(self, raw: str, ring: Keyring) -> bytes:
+        """Return the plaintext of a stored text. Raises ``EncryptionError``.
+
+        A history table also holds tokens of the original column, if they were unreadable when the
+        row was copied.
+        """
+        __traceback_hide__ = True
+        try:
+            return open_stored(raw, ring, self.seal_context)
+        except DecryptionFailed:
+            if self.original_context is None:
+                raise
+        return open_stored(raw, ring, self.original_context)
+
     # Into the database.
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
@@ -165,7 +199,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         if isinstance(value, StoredValue):
             if isinstance(value, Undecryptable) or not self.is_clear(value.raw, connection.alias):
                 return self._stored(value)
-            value = self.from_clear(value.raw)
+            value = self.read_plaintext(value.raw)
         plaintext = self.plaintext_of(value)
         key = verify_for_writing(keyring(), connection.alias)
         index = self.blind_index
@@ -175,12 +209,12 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
     def get_db_prep_save(self, value: Any, connection: Any) -> Any:
         """The same for INSERT and UPDATE, where expressions are looked at too."""
         __traceback_hide__ = True
-        if isinstance(value, Unsaved):
-            refuse_taken(self, value, connection.alias)
+        if isinstance(value, uniqueness.Unsaved):
+            uniqueness.refuse_taken(self, value, connection.alias)
             value = value.value
         if hasattr(value, "resolve_expression"):
             return expression_to_save(self, value)
-        refuse_mask(value)
+        overwrites.refuse_mask(value)
         return self.get_db_prep_value(value, connection)
 
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
@@ -188,14 +222,18 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         __traceback_hide__ = True
         self._forget_tag(model_instance)
         value = super().pre_save(model_instance, add)
+        if not add:
+            overwrites.refuse_derived(self, model_instance)
+        elif overwrites.has_mask(value):
+            value = model_instance.__dict__[self.attname] = overwrites.replacing(None, value)
         if (
             value is None
             or isinstance(value, StoredValue)
             or hasattr(value, "resolve_expression")
-            or not index_may_miss_duplicates(self)
+            or not uniqueness.index_may_miss_duplicates(self)
         ):
             return value
-        return Unsaved(value, model_instance)
+        return uniqueness.Unsaved(value, model_instance)
 
     def _forget_tag(self, instance: models.Model) -> None:
         """Have the tag read anew: the instance's may be that of an earlier value, and Django validates by it."""
@@ -226,13 +264,15 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
 
     def _stored(self, value: StoredValue) -> str:
         if value.context != self.seal_context:
+            if value.context == self.original_context:
+                return value.raw
             raise DecryptionFailed(
                 f"a stored value of {value.context} cannot be written here.",
                 place=self.seal_context,
             )
         if not isinstance(value, Undecryptable):
             try:
-                open_stored(value.raw, keyring(), self.seal_context)
+                self.decrypt(value.raw, keyring())
             except EncryptionError as error:
                 error.place = self.seal_context
                 raise
@@ -251,7 +291,7 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
             return True
         ring = keyring()
         try:
-            open_stored(raw, ring, self.seal_context)
+            self.decrypt(raw, ring)
         except EncryptionError:
             kid, known = crypto.parse(raw).kid, known_fingerprints(using)
             is_known = kid in ring.keys or (ring.name, kid) in known
@@ -276,12 +316,12 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
         ring = keyring()
         try:
-            plaintext = open_stored(value, ring, self.seal_context)
+            plaintext = self.decrypt(value, ring)
         except EncryptionError as error:
             return self._unreadable(value, error, connection)
         try:
             opened = self.from_plaintext(plaintext)
-            return SavedMask(opened) if opened == MASK else opened
+            return SavedMask(opened) if opened == MASK or overwrites.has_mask(opened) else opened
         except ValueError:
             reason = f"the value opens, but is none of {type(self).__name__}."
             return self._unreadable(value, DecryptionFailed(reason), connection)
@@ -290,15 +330,17 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         """The stored text, unopened; a clear one as its value, since no dump tells how a database spelt it."""
         __traceback_hide__ = True
         if allows_plaintext(self.seal_context) and not crypto.is_well_formed(raw):
-            with suppress(ValidationError, ValueError, TypeError):
-                return self.from_clear(raw)
+            with suppress(ValidationError, ValueError, TypeError, PlaintextFound):
+                return self.read_plaintext(raw)
         return StoredValue(raw, self.seal_context)
 
     def _unreadable(self, raw: str, error: EncryptionError, connection: Any) -> Any:
         __traceback_hide__ = True
         if self.is_clear(raw, connection.alias):
             try:
-                return self.from_clear(raw)
+                return self.read_plaintext(raw)
+            except PlaintextFound as foreign:
+                error = foreign.with_traceback(None)
             except (ValidationError, ValueError, TypeError):
                 error = PlaintextFound(f"a clear value that is none of {type(self).__name__}.")
         elif not crypto.looks_sealed(raw):
@@ -349,8 +391,13 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value
-        if carries_stored() and isinstance(value, str) and crypto.is_well_formed(value):
-            return StoredValue(value, self.seal_context)
+        if carries_stored() and isinstance(value, str):
+            is_foreign = self._foreign_format(value) and allows_plaintext(self.seal_context)
+            if is_foreign or crypto.is_well_formed(value):
+                return StoredValue(value, self.seal_context)
+        if overwrites.has_mask(value) and value == MASK:
+            # A serialised row, such as a version of django-reversion, can be loaded but not saved.
+            return value
         return super().to_python(value)
 
     def clean(self, value: Any, model_instance: Any) -> Any:
@@ -358,18 +405,15 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value
-        refuse_mask(value)
+        is_instance = isinstance(model_instance, models.Model)
+        if not is_instance or model_instance._state.adding:
+            value = overwrites.replacing(None, value)
+        overwrites.refuse_mask(value)
         value = super().clean(value, model_instance)
-        if value is None or not isinstance(model_instance, models.Model):
-            return value
-        self._forget_tag(model_instance)
-        try:
-            taken = is_taken(self, value, model_instance)
-        except (TypeError, ValueError, ValidationError):
-            taken = False  # Another field of the constraint is invalid, and reports that itself.
-        if taken:
-            params = {"model_name": self.model._meta.verbose_name, "field_label": self.verbose_name}
-            raise ValidationError(self.error_messages["unique"], code="unique", params=params)
+        if is_instance:
+            overwrites.refuse_derived(self, model_instance)
+            self._forget_tag(model_instance)
+            uniqueness.validate(self, value, model_instance)
         return value
 
     def formfield(self, **kwargs: Any) -> Any:
@@ -382,10 +426,12 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         if isinstance(instance.__dict__.get(self.attname), Undecryptable):
             # Only a text input sends the mask back. Others, of form fields that the project declares,
             # send nothing or a tick.
-            is_text = isinstance(self, models.CharField | models.TextField)
-            if data == MASK or (not is_text and (data is None or isinstance(data, bool))):
+            is_text = isinstance(self, models.CharField | models.TextField) and not self.choices
+            if data == MASK or (not is_text and (data in (None, "") or isinstance(data, bool))):
                 return
         super().save_form_data(instance, data)
+        # Forms read the old value to compare it, but the new one was typed by a person.
+        overwrites.confirm_replacement(self, instance)
 
     def value_to_string(self, obj: models.Model) -> str:
         """The value for serialisers: the token inside ``stored_values()``, else text that can be read.
@@ -397,17 +443,6 @@ class EncryptedField(models.Field):  # type: ignore[type-arg]  # generic in the 
         if isinstance(value, Undecryptable) and not carries_stored():
             return MASK
         return value.raw if isinstance(value, StoredValue) else super().value_to_string(obj)
-
-    @property
-    def _proxy_class(self) -> type[EncryptedField]:
-        """What Django REST framework asks for before it chooses a serialiser's field.
-
-        Not done when the app starts: importing the framework takes long, and few processes use it.
-        """
-        from django_outbox.encryption import rest_framework
-
-        rest_framework.register(type(self))
-        return type(self)
 
 
 def encrypted_fields() -> Iterator[EncryptedField]:

@@ -1,7 +1,7 @@
 """What stands where a personal value is not shown: a mask for people, the stored text for the column.
 
 ``Undecryptable`` stands where a value could not be opened (``ON_ERROR="sentinel"``) and saves back
-unchanged. Its mask, once it has become text, cannot be told from a value: ``refuse_mask`` keeps it out
+unchanged. Its mask, once it has become text, cannot be told from a value: ``overwrites`` keeps it out
 of the column. Inside ``stored_values()`` every encrypted field reads and takes its stored form, so that
 dumps hold tokens and need no key to be made.
 """
@@ -15,11 +15,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from django import forms
-from django.core.exceptions import ValidationError
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.encryption.conf import encryption_settings
 from django_outbox.encryption.exceptions import DecryptionFailed
 
 #: Stands for any value. Its length says nothing.
@@ -74,8 +72,16 @@ class Undecryptable(StoredValue, Promise):
 
     __slots__ = ("reason",)
 
+    #: Whether it has been used as text or as a truth value, so that something may be derived from it.
+    was_used = False
+
     def __bool__(self) -> bool:
+        self.was_used = True
         return False
+
+    def __str__(self) -> str:
+        self.was_used = True
+        return MASK
 
     def _proxy____cast(self) -> NoReturn:
         """Fields that are not encrypted ask here for the value of a ``Promise`` that they are to write."""
@@ -87,7 +93,7 @@ class Undecryptable(StoredValue, Promise):
 
 
 class SavedMask(str):
-    """The mask where it stands in a column as the value. It may be saved back."""
+    """Text that includes the mask and is a real value, so it may be saved."""
 
     __slots__ = ()
 
@@ -104,13 +110,6 @@ class SentMask(str):
         return not self == other
 
     __hash__ = str.__hash__
-
-
-def refuse_mask(value: object) -> None:
-    """Raise ``ValidationError`` for the text that an unreadable value was shown as."""
-    is_mask = isinstance(value, str) and value == MASK and not isinstance(value, SavedMask)
-    if is_mask and encryption_settings().on_error == "sentinel":
-        raise ValidationError(MASK_REFUSED, code="masked")
 
 
 _opening: ContextVar[bool] = ContextVar("django_outbox_encryption_opened", default=False)

@@ -16,12 +16,13 @@ from typing import Any
 
 from django.core.exceptions import FieldError
 from django.db.models import Case, Count, F, Field, Model, Subquery, TextField, Value, When
-from django.db.models.constants import LOOKUP_SEP
 from django.db.models.expressions import Col, ExpressionWrapper, OrderBy, Ref
 from django.db.models.functions import Cast, Coalesce
 from django.db.models.lookups import Exact, In, IsNull
 from django.db.models.sql import Query
 from django.db.models.sql.subqueries import UpdateQuery
+
+from django_outbox.encryption import compat
 
 #: Expressions that return one of their arguments unchanged.
 _CHOOSING = (Case, Coalesce)
@@ -70,12 +71,14 @@ def refuse_comparisons(compiler: Any) -> None:
 @lru_cache(maxsize=4096)
 def encrypted_field_at(model: type[Model], name: str) -> Any:
     """The encrypted field at the end of a path, if there is one."""
-    query = Query(model)
-    try:
-        path = query.names_to_path(name.split(LOOKUP_SEP), query.get_meta(), fail_on_missing=False)
-    except FieldError:
-        return None  # Django reports it, or it is the alias of an extra() column.
-    return path[1] if hasattr(path[1], "is_encrypted") else None
+    field = compat.field_at(model, name)
+    return field if hasattr(field, "is_encrypted") else None
+
+
+def orders_by_encrypted(queryset: Any, term: Any) -> bool:
+    """Return whether ``queryset.order_by(term)`` would sort by an encrypted field."""
+    query = getattr(queryset, "query", None)
+    return isinstance(query, Query) and any(_named_fields(query, term))
 
 
 def sealed_field(expression: Any) -> Any:

@@ -1,55 +1,157 @@
-"""Serialiser fields of Django REST framework that leave an unreadable value alone.
+"""Make serializers of Django REST framework validate uniqueness and keep unreadable values.
 
-A ``ModelSerializer`` shows the mask, whatever the field's type, and refuses it where a client sends it back.
+The framework has no hook through which a model field can influence a serializer field that the
+project declares, so this module wraps methods of the framework's own classes. The wrappers change
+nothing for fields that are not encrypted.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from rest_framework import serializers
+from django.core.exceptions import FieldDoesNotExist, ValidationError
+from django.db.models import Model
 
+from django_outbox.encryption import compat
 from django_outbox.encryption.masking import MASK, MASK_REFUSED, StoredValue
+from django_outbox.encryption.overwrites import refuse_mask, replacing
+from django_outbox.encryption.uniqueness import UniqueRule, is_duplicate, rules_of, rules_with
 
-_mapping: dict[type[Any], type[Any]] = serializers.ModelSerializer.serializer_field_mapping
+
+def install() -> None:
+    """Extend the framework if and when the project imports it."""
+    compat.when_imported("rest_framework.serializers", _extend)
 
 
-class MaskingSerializerField:
-    """The first base of an encrypted field's serialiser field; the second is the framework's."""
-
-    #: How the browsable API renders the field.
-    style: dict[str, Any]
-
-    def get_value(self, dictionary: Any) -> Any:
-        """What was sent. A checkbox of a browser's form that could not be shown was not cleared."""
-        instance = getattr(self.parent, "instance", None)  # type: ignore[attr-defined]  # a mixin
-        name, source = self.field_name, self.source  # type: ignore[attr-defined]
-        if name not in dictionary and isinstance(getattr(instance, source, None), StoredValue):
+def _extend(serializers: Any) -> None:
+    def get_value(original: Any, field: Any, dictionary: Any) -> Any:
+        # In an HTML form, a missing checkbox would otherwise mean False.
+        if _is_unreadable(field) and field.field_name not in dictionary:
             return serializers.empty
-        return super().get_value(dictionary)  # type: ignore[misc]
+        return original(field, dictionary)
 
-    def run_validation(self, data: Any = serializers.empty) -> Any:
-        """Refuse the mask: nothing tells whether the client means it or repeats what it was shown."""
+    def validate_empty_values(original: Any, field: Any, data: Any) -> Any:
         __traceback_hide__ = True
-        if data == MASK:
-            raise serializers.ValidationError(MASK_REFUSED, code="masked")
-        return super().run_validation(data)  # type: ignore[misc]
+        if data is serializers.empty:
+            if _is_unreadable(field) and not isinstance(field, serializers.HiddenField):
+                raise serializers.SkipField  # The field is not required, and gets no default.
+        elif isinstance(data, str) and MASK in data and (source := _encrypted_source(field)):
+            instance = _instance_of(field.parent)
+            if data == MASK:
+                raise serializers.ValidationError(MASK_REFUSED, code="masked")
+            if instance is not None:
+                refuse_mask(replacing(getattr(instance, source.attname), data))
+        return original(field, data)
 
-    def to_representation(self, value: Any) -> Any:
-        """The mask in place of what cannot be read."""
+    for each in vars(serializers).values():
+        if isinstance(each, type) and issubclass(each, serializers.Field):
+            for name, wrapper in (("get_value", get_value), ("to_representation", _represent)):
+                if name in vars(each):
+                    compat.wrap(each, name, wrapper)
+    compat.wrap(serializers.Field, "validate_empty_values", validate_empty_values)
+    compat.wrap(serializers.ModelSerializer, "build_standard_field", _build_standard_field)
+    compat.wrap(serializers.ModelSerializer, "get_unique_together_validators", _together_validators)
+
+
+# Unreadable values.
+
+
+def _represent(original: Any, field: Any, *args: Any, **kwargs: Any) -> Any:
+    """Show the mask in place of an unreadable value, whatever the type of the field."""
+    __traceback_hide__ = True
+    if not (args and isinstance(args[0], StoredValue)):
+        return original(field, *args, **kwargs)
+    # In the forms of the browsable API, a checkbox or a number input would post a value of its own.
+    field.style = {**field.style, "base_template": "input.html", "input_type": "text"}
+    return MASK
+
+
+def _instance_of(serializer: Any) -> Model | None:
+    instance = getattr(serializer, "instance", None)
+    return instance if isinstance(instance, Model) else None
+
+
+def _is_unreadable(field: Any) -> bool:
+    instance = _instance_of(field.parent)
+    return instance is not None and isinstance(vars(instance).get(field.source), StoredValue)
+
+
+def _encrypted_source(field: Any) -> Any:
+    """Return the encrypted model field that the serializer field writes, or None."""
+    model = _instance_of(field.parent) or getattr(
+        getattr(field.parent, "Meta", None), "model", None
+    )
+    try:
+        source = None if model is None else model._meta.get_field(field.source)
+    except FieldDoesNotExist:
+        return None
+    return source if hasattr(source, "is_encrypted") else None
+
+
+# Uniqueness.
+
+
+class _Unique:
+    """Validates a rule that depends on one field only, like the framework's ``UniqueValidator``."""
+
+    requires_context = True
+
+    def __init__(self, rule: UniqueRule) -> None:
+        self.rule = rule
+
+    def __call__(self, value: Any, field: Any) -> None:
         __traceback_hide__ = True
-        if not isinstance(value, StoredValue):
-            return super().to_representation(value)  # type: ignore[misc]
-        # In the forms of the browsable API a checkbox or a number input would post a value of its own.
-        self.style = {**self.style, "base_template": "input.html", "input_type": "text"}
-        return MASK
+        self._validate({self.rule.encrypted[0].name: value}, field.parent)
+
+    def _validate(self, values: dict[str, Any], serializer: Any) -> None:
+        __traceback_hide__ = True
+        rule = self.rule
+        if is_duplicate(rule, _instance_of(serializer) or rule.model(), values):
+            error = rule.error(rule.encrypted[0])
+            # The framework formats the message again.
+            raise ValidationError(error.messages[0], code=error.code)
+
+    def __repr__(self) -> str:
+        return f"<Unique({self.rule.model._meta.label}: {', '.join(sorted(self.rule.names))})>"
 
 
-def register(model_field: type[Any]) -> None:
-    """Give serialisers a masking field for this class of model fields, unless the project chose one."""
-    if model_field in _mapping:
-        return
-    chosen = next(_mapping[base] for base in model_field.__mro__ if base in _mapping)
-    if not issubclass(chosen, MaskingSerializerField):
-        chosen = type(f"Masking{chosen.__name__}", (MaskingSerializerField, chosen), {})
-    _mapping[model_field] = chosen
+class _UniqueTogether(_Unique):
+    """Validates a rule that depends on several fields, like ``UniqueTogetherValidator``."""
+
+    def __call__(self, value: Any, field: Any) -> None:
+        __traceback_hide__ = True
+        values = {}
+        for name in self.rule.names:
+            model_field: Any = self.rule.model._meta.get_field(name)
+            for source in {name, model_field.attname} & value.keys():
+                given = value[source]
+                is_row = isinstance(given, Model)
+                values[name] = getattr(given, model_field.target_field.attname) if is_row else given
+        self._validate(values, field)
+
+
+def _build_standard_field(original: Any, serializer: Any, field_name: str, model_field: Any) -> Any:
+    field_class, options = original(serializer, field_name, model_field)
+    if hasattr(model_field, "is_encrypted") and not options.get("read_only"):
+        for rule in rules_with(model_field):
+            if len(rule.names) == 1:
+                options["validators"] = [*options.get("validators", ()), _Unique(rule)]
+    return field_class, options
+
+
+def _together_validators(original: Any, serializer: Any) -> list[Any]:
+    from rest_framework.fields import empty  # The framework is optional.
+
+    validators = list(original(serializer))
+    model = serializer.Meta.model
+    for rule in rules_of(model):
+        # As for plain fields, a rule is skipped if the view supplies one of its values later.
+        sources = {
+            field.source
+            for field in serializer.fields.values()
+            if not field.read_only or field.default is not empty
+        }
+        fields = [model._meta.get_field(name) for name in rule.names]
+        if len(fields) > 1 and all({each.name, each.attname} & sources for each in fields):
+            validators.append(_UniqueTogether(rule))
+    return validators

@@ -484,12 +484,13 @@ class FieldSource:
         field, context = self.field, self.field.seal_context
         tag: str | None
         if field.is_clear(raw, task.using):
-            plaintext = field.plaintext_of(field.from_clear(raw))
+            plaintext = field.plaintext_of(field.read_plaintext(raw))
             tag, renew_tag = None, True
         elif crypto.looks_sealed(raw):
-            plaintext = open_stored(raw, keyring(), context)
+            plaintext = field.decrypt(raw, keyring())
             tag = crypto.parse(raw).tag
-            renew_tag = task.index
+            # A history table may hold a token, and so a tag, of the column that it copies.
+            renew_tag = task.index or field.original_context is not None
         else:
             raise PlaintextFound(
                 'a clear value. Name the field in OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"] to seal it.'

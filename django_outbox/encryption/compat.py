@@ -1,0 +1,210 @@
+"""The encryption app's uses of private APIs, and the means by which it extends other libraries.
+
+Each function here depends on something that its library does not promise to keep.
+``tests/unit/encryption/test_compat.py`` has a canary test for each, and for the attributes of
+``Query`` that ``queries.py`` reads. docs/decisions/encryption-hooks.md explains why no public API
+is enough.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import wraps
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from django.apps import apps
+from django.core.exceptions import FieldError
+from django.db.models import Case, Field, Model, Q, UniqueConstraint, Value, When
+from django.db.models.constants import LOOKUP_SEP
+from django.db.models.lookups import Exact
+from django.db.models.options import Options
+from django.db.models.sql import Query
+from django.utils.functional import cached_property
+
+# Extending methods of other libraries.
+
+#: Every method that ``wrap`` has extended, as (class, name of the method).
+wrapped: set[tuple[type, str]] = set()
+
+
+def wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a method by ``wrapper(original, self, ...)``. A second call does nothing."""
+    if (owner, name) in wrapped:
+        return
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        __traceback_hide__ = True
+        return wrapper(original, *args, **kwargs)
+
+    setattr(owner, name, method)
+    wrapped.add((owner, name))
+
+
+def when_imported(name: str, callback: Callable[[Any], None]) -> None:
+    """Call ``callback(module)`` as soon as the module has been imported, without importing it.
+
+    Django REST framework is slow to import, and processes such as the relay never need it.
+    """
+    if name in sys.modules:
+        callback(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _ImportWatcher(name, callback))
+
+
+class _ImportWatcher:
+    """A finder that leaves one module to the other finders, and runs a callback after its import."""
+
+    def __init__(self, name: str, callback: Callable[[Any], None]) -> None:
+        self.name = name
+        self.callback = callback
+        self._is_searching = False
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        # Import hooks of tracing libraries also ask all finders, including this one.
+        if name != self.name or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            finders = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
+            spec = next(
+                filter(None, (each.find_spec(name, path, target) for each in finders)), None
+            )
+        finally:
+            self._is_searching = False
+        if spec is not None and spec.loader is not None:
+            spec.loader = _NotifyingLoader(spec.loader, self.callback)  # type: ignore[assignment]  # a proxy
+        return spec
+
+
+class _NotifyingLoader:
+    def __init__(self, loader: Any, callback: Callable[[Any], None]) -> None:
+        self._loader = loader
+        self._callback = callback
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._callback(module)
+
+
+# Models and fields.
+
+
+def report_unique_fields(names_of: Callable[[type[Model]], list[str]]) -> None:
+    """Tell Django that these fields are unique, although their columns have no constraint.
+
+    The check of ``USERNAME_FIELD``, ``createsuperuser`` and ``in_bulk()`` read
+    ``Options.total_unique_constraints``. Migrations and the schema editor do not.
+    """
+    name = "total_unique_constraints"
+    if (Options, name) in wrapped:
+        return
+    original = vars(Options)[name].func
+
+    def with_unique_fields(meta: Any) -> list[UniqueConstraint]:
+        added = (UniqueConstraint(fields=[each], name=each) for each in names_of(meta.model))
+        return [*original(meta), *added]
+
+    replacement = cached_property(with_unique_fields)
+    replacement.__set_name__(Options, name)
+    setattr(Options, name, replacement)
+    wrapped.add((Options, name))
+    for model in apps.get_models():
+        vars(model._meta).pop(name, None)
+
+
+def is_true(condition: Q, values: dict[str, Any], using: str) -> bool:
+    """Return whether the database finds the condition true of these values. NULL is not true."""
+    __traceback_hide__ = True
+    # Versions of Django disagree about what Q.check() makes of NULL, so it never gets one.
+    outcome = Case(When(condition, then=Value(1)), default=Value(0))
+    return Q(Exact(outcome, Value(1))).check(values, using=using)
+
+
+def names_in(expression: Any) -> set[str]:
+    """Return the names of the fields that a condition or an expression refers to."""
+    return set(Q(expression).referenced_base_fields)
+
+
+def field_at(model: type[Model], path: str) -> Any:
+    """Return the field at the end of a path such as ``customer__name__exact``, or None."""
+    query = Query(model)
+    try:
+        found = query.names_to_path(path.split(LOOKUP_SEP), query.get_meta(), fail_on_missing=False)
+    except FieldError:
+        return None
+    return found[1]
+
+
+def declared_validators(field: Field[Any, Any]) -> list[Any]:
+    """Return the validators that were passed to the field."""
+    return list(vars(field)["_validators"])
+
+
+def shared_fields(formset: Any) -> set[str]:
+    """Return the fields that a formset fills in itself, such as the foreign key of an inline."""
+    return set(formset.unique_fields)
+
+
+def registered_admins() -> Iterator[Any]:
+    """Yield the ``ModelAdmin`` instances of every admin site."""
+    from django.contrib.admin.sites import all_sites  # The admin is optional.
+
+    for site in all_sites:
+        yield from site._registry.values()
+
+
+# Migrations.
+
+
+def extend_autodetector(extension: type) -> None:
+    """Make ``makemigrations`` and ``migrate`` use a subclass of Django's autodetector.
+
+    ``Command.autodetector`` is meant to be set in a subclass of the command, but only one app can
+    override a command, and packages such as django-tenants already do.
+    """
+    from django.core.management.commands import makemigrations, migrate
+
+    found: Any = makemigrations.Command.autodetector
+    if not issubclass(found, extension):
+        # Another app's autodetector stays in force as a base class.
+        is_stock = issubclass(extension, found)
+        found = extension if is_stock else type("Autodetector", (extension, found), {})
+    for module in (makemigrations, migrate):
+        # Later apps subclass the module's MigrationAutodetector, not the command's attribute.
+        module.MigrationAutodetector = module.Command.autodetector = found  # type: ignore[attr-defined]
+
+
+class AutodetectorHooks:
+    """A base class, listed before ``MigrationAutodetector``, that hides its private methods."""
+
+    def remove_field(self, app_label: str, model_name: str, name: str) -> None:
+        """Add a ``RemoveField`` operation."""
+        self._generate_removed_field(app_label, model_name, name)  # type: ignore[attr-defined]  # a mixin
+
+    def reorder_operations(self) -> None:
+        """Change the order of ``generated_operations`` after Django has sorted them."""
+
+    def _sort_migrations(self) -> None:
+        super()._sort_migrations()  # type: ignore[misc]  # a mixin
+        self.reorder_operations()
+
+    def _get_generated_field_dependencies_for_removed_field(
+        self, app_label: str, model_name: str, field_name: str
+    ) -> list[Any]:
+        """Work around Django 6's ``KeyError`` for a model that is renamed as well."""
+        before = self.renamed_models.get((app_label, model_name), model_name)  # type: ignore[attr-defined]  # a mixin
+        found = super()._get_generated_field_dependencies_for_removed_field(  # type: ignore[misc]  # a mixin
+            app_label, before, field_name
+        )
+        return [dependency._replace(model_name=model_name) for dependency in found]

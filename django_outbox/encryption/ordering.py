@@ -1,0 +1,52 @@
+"""Ignore a client's request to sort by an encrypted field.
+
+``order_by()`` raises ``FieldError`` for an encrypted field, which tells a developer about a mistake.
+If the name comes from a query string, that would be a server error that any client can cause. The
+admin, Django REST framework and django-filter therefore skip the field and apply the other terms.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.core.validators import EMPTY_VALUES
+
+from django_outbox.encryption import compat
+from django_outbox.encryption.queries import orders_by_encrypted
+
+
+def install() -> None:
+    """Extend each of the three libraries if and when the project imports it."""
+    compat.when_imported(
+        "django.contrib.admin.views.main",
+        lambda module: compat.wrap(module.ChangeList, "get_ordering_field", _admin_ordering_field),
+    )
+    compat.when_imported(
+        "rest_framework.filters",
+        lambda module: compat.wrap(module.OrderingFilter, "get_valid_fields", _valid_fields),
+    )
+    compat.when_imported(
+        "django_filters.filters",
+        lambda module: compat.wrap(module.OrderingFilter, "filter", _filter),
+    )
+
+
+def _admin_ordering_field(original: Any, changelist: Any, field_name: Any) -> Any:
+    term = original(changelist, field_name)
+    return None if term and orders_by_encrypted(changelist.root_queryset, term) else term
+
+
+def _valid_fields(original: Any, backend: Any, queryset: Any, *args: Any, **kwargs: Any) -> Any:
+    fields = original(backend, queryset, *args, **kwargs)
+    return [field for field in fields if not orders_by_encrypted(queryset, field[0])]
+
+
+def _filter(original: Any, ordering_filter: Any, qs: Any, value: Any) -> Any:
+    if value not in EMPTY_VALUES:
+        value = [
+            term
+            for term in value
+            if term in EMPTY_VALUES
+            or not orders_by_encrypted(qs, ordering_filter.get_ordering_value(term))
+        ]
+    return original(ordering_filter, qs, value)

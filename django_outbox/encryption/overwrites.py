@@ -1,0 +1,139 @@
+"""Keep an unreadable value from being overwritten by something that was computed from it.
+
+With ``ON_ERROR="sentinel"``, code that does not expect an ``Undecryptable`` sees a mask or a false
+value, and may save what it makes of that: ``f"{row.notes}; called"``, ``(row.visits or 0) + 1``,
+``not row.is_active``. The result does not always show where it came from, so there are two guards:
+
+* An ``Undecryptable`` remembers that it was used as text or as a truth value. A value that is
+  assigned in its place after that cannot be saved. A value that is assigned without looking at the
+  old one is a deliberate replacement, and is saved.
+* Text that contains the mask does not replace an existing value. This also covers a mask that has
+  been to a client and back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from django.core.exceptions import ValidationError
+from django.db.models import Model, QuerySet, Value
+from django.db.models.lookups import Exact
+from django.db.models.query_utils import DeferredAttribute
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.encryption import compat
+from django_outbox.encryption.conf import encryption_settings, keyring
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.masking import (
+    MASK,
+    MASK_REFUSED,
+    SavedMask,
+    StoredValue,
+    Undecryptable,
+)
+from django_outbox.encryption.queries import label_of, stored_text
+
+_DERIVED = _(
+    "%(field)s could not be read, and its new value may have been computed from the mask of a value"
+    " that could not be read. Restore the key and load the row again. To discard the stored value,"
+    " assign the new value without reading the old one, or use QuerySet.update()."
+)
+
+
+def has_mask(value: object) -> bool:
+    """Return whether the value is text that may include the mask of an unreadable value."""
+    return isinstance(value, str) and MASK in value and encryption_settings().on_error == "sentinel"
+
+
+def refuse_mask(value: object) -> None:
+    """Raise ``ValidationError`` for text that includes the mask, unless it is known to be harmless."""
+    if has_mask(value) and not isinstance(value, SavedMask):
+        raise ValidationError(MASK_REFUSED, code="masked")
+
+
+def replacing(old: object, new: Any) -> Any:
+    """Return ``new``, marked as harmless if it includes the mask and nothing can be lost.
+
+    People do write texts such as ``••••••1234``. They are accepted if the old value is empty, or
+    if it includes the mask as well.
+    """
+    if has_mask(new) and (isinstance(old, SavedMask) or (old in (None, "") and new != MASK)):
+        return SavedMask(new)
+    return new
+
+
+class EncryptedAttribute(DeferredAttribute):
+    """The attribute of an encrypted field on a model. It notices what replaces an unreadable value."""
+
+    def __set__(self, instance: Model, value: Any) -> None:
+        __traceback_hide__ = True
+        field, data = self.field, instance.__dict__
+        if field.attname in data:
+            old = data[field.attname]
+            value = replacing(old, value)
+            replaced = data.pop(_marker(field), None)
+            if isinstance(old, Undecryptable) and old.was_used:
+                replaced = old
+            if not (
+                replaced is None
+                or isinstance(value, StoredValue)
+                or _decrypts_to(field, replaced, value)
+            ):
+                data[_marker(field)] = replaced
+        data[field.attname] = value
+
+    def __delete__(self, instance: Model) -> None:
+        if self.field.attname not in instance.__dict__:
+            raise AttributeError(self.field.attname)
+        del instance.__dict__[self.field.attname]
+        confirm_replacement(self.field, instance)
+
+
+def _marker(field: Any) -> str:
+    return f"_unreadable_{field.attname}"
+
+
+def _decrypts_to(field: Any, unreadable: Undecryptable, value: Any) -> bool:
+    """Return whether the key is back and this is the stored value, as after ``refresh_from_db()``."""
+    __traceback_hide__ = True
+    with suppress(EncryptionError, ValueError):
+        return bool(field.from_plaintext(field.decrypt(unreadable.raw, keyring())) == value)
+    return False
+
+
+def confirm_replacement(field: Any, instance: Model) -> None:
+    """Let the instance's current value replace the unreadable one."""
+    instance.__dict__.pop(_marker(field), None)
+
+
+def refuse_derived(field: Any, instance: Model) -> None:
+    """Raise ``ValidationError`` if saving would replace an unreadable value that has been used."""
+    __traceback_hide__ = True
+    replaced = instance.__dict__.get(_marker(field))
+    if replaced is None:
+        return
+    pk = getattr(instance, field.model._meta.pk.attname)
+    row = field.model._base_manager.db_manager(instance._state.db).filter(pk=pk)
+    # If the column has been written since, the instance may simply have been refreshed.
+    if row.filter(Exact(stored_text(field), Value(replaced.raw))).exists():
+        raise ValidationError(_DERIVED, code="masked", params={"field": label_of(field)})
+
+
+def install() -> None:
+    """Guard ``bulk_update()``, which does not call ``Field.pre_save()``."""
+    compat.wrap(QuerySet, "bulk_update", _bulk_update)
+
+
+def _bulk_update(
+    original: Any, queryset: Any, objs: Iterable[Model], fields: Any, *args: Any, **kwargs: Any
+) -> Any:
+    __traceback_hide__ = True
+    encrypted = [each for each in queryset.model._meta.fields if hasattr(each, "is_encrypted")]
+    if encrypted and fields:
+        objs, fields = tuple(objs), list(fields)
+        for field in encrypted:
+            for instance in objs if field.name in fields else ():
+                refuse_derived(field, instance)
+    return original(queryset, objs, fields, *args, **kwargs)

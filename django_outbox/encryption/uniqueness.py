@@ -1,0 +1,311 @@
+"""Validate uniqueness of encrypted fields in models, forms and formsets.
+
+A model declares uniqueness on a blind index, but people fill in the encrypted field, and the
+database computes the index only when the row is written. Django therefore skips these constraints.
+A ``UniqueRule`` restates one of them in terms of the encrypted fields.
+
+The unique index itself can miss a duplicate while index keys rotate, and while the column still
+holds plaintext. In those two cases, saving an instance checks the rules first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from django.core.exceptions import NON_FIELD_ERRORS, ValidationError
+from django.db import IntegrityError, router
+from django.db.models import ExpressionWrapper, F, Model, OrderBy, Q, UniqueConstraint, Value
+from django.db.models.lookups import Exact, IsNull
+from django.forms.models import BaseModelFormSet
+from django.utils.hashable import make_hashable
+from django.utils.text import capfirst
+
+from django_outbox.encryption import compat
+from django_outbox.encryption.blind_index import BlindIndexField
+from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
+from django_outbox.encryption.masking import SentMask, StoredValue
+from django_outbox.encryption.normalisers import normalise
+
+
+@dataclass(frozen=True)
+class UniqueRule:
+    """One unique constraint that includes at least one blind index."""
+
+    model: type[Model]
+    #: The encrypted fields whose blind indexes the constraint names.
+    encrypted: tuple[Any, ...]
+    #: The other fields that it names.
+    plain: tuple[Any, ...] = ()
+    #: Its expressions that are more than the name of a field.
+    expressions: tuple[Any, ...] = ()
+    #: None for ``unique=True`` and ``unique_together``.
+    constraint: Any = None
+
+    @property
+    def condition(self) -> Q:
+        """The condition of a partial constraint, or an empty ``Q``."""
+        return getattr(self.constraint, "condition", None) or Q()
+
+    @property
+    def names(self) -> set[str]:
+        """The names of all fields on which the outcome depends."""
+        names = {field.name for field in (*self.encrypted, *self.plain)}
+        for name in set().union(*map(compat.names_in, (self.condition, *self.expressions))):
+            field = _field(self.model, name)
+            names.add(getattr(field, "source_name", field.name))
+        return names
+
+    def is_violated(
+        self, instance: Model, values: dict[str, Any], using: str | None = None
+    ) -> bool:
+        """Return whether another row has the instance's values. ``values`` replace attributes."""
+        __traceback_hide__ = True
+        row = _Row(self.model, instance, values, using)
+        nulls_collide = getattr(self.constraint, "nulls_distinct", None) is False
+        rows = self.model._base_manager.using(row.using).filter(self.condition)
+        computed = [*self.expressions, *(F(each.name) for each in self.plain if each.generated)]
+        for field in (*self.encrypted, *(each for each in self.plain if not each.generated)):
+            value = row.value(field)
+            if (value is None and not nulls_collide) or (
+                field in self.encrypted and not _is_known(value)
+            ):
+                return False
+            rows = rows.filter(**{field.attname: value})
+        for expression in computed:
+            own = row.evaluated(expression)
+            both_null = Q(IsNull(expression, True), IsNull(own, True)) if nulls_collide else Q()
+            rows = rows.filter(Q(Exact(expression, own)) | both_null)
+        pk = getattr(instance, self.model._meta.pk.attname)
+        if pk is not None:
+            rows = rows.exclude(pk=pk)
+        return rows.exists() and row.meets(self.condition)
+
+    def error(self, field: Any) -> ValidationError:
+        """Return the error to show at the encrypted field. It never includes the value."""
+        constraint = self.constraint
+        code = getattr(constraint, "violation_error_code", None) or "unique"
+        if constraint and (
+            constraint.violation_error_message != constraint.default_violation_error_message
+        ):
+            return ValidationError(constraint.get_violation_error_message(), code=code)
+        params = {
+            "model_name": capfirst(self.model._meta.verbose_name),
+            "field_label": capfirst(field.verbose_name),
+        }
+        return ValidationError(field.error_messages["unique"], code=code, params=params)
+
+
+class _Row:
+    """The row that an instance would become, as expressions that the database can evaluate."""
+
+    def __init__(
+        self, model: type[Model], instance: Model, values: dict[str, Any], using: str | None
+    ) -> None:
+        self.model = model
+        self.instance = instance
+        self.values = values
+        self.using = using or instance._state.db or router.db_for_read(model, instance=instance)
+
+    def value(self, field: Any) -> Any:
+        if field.name in self.values:
+            return self.values[field.name]
+        return getattr(self.instance, field.attname)
+
+    def column(self, name: str) -> Any:
+        __traceback_hide__ = True
+        field = _field(self.model, name)
+        if field.generated:
+            return ExpressionWrapper(self.evaluated(field.expression), field.output_field)
+        value = self.value(field)
+        return value if hasattr(value, "resolve_expression") else Value(value, field)
+
+    def evaluated(self, expression: Any) -> Any:
+        names = compat.names_in(expression)
+        return expression.replace_expressions({F(name): self.column(name) for name in names})
+
+    def meets(self, condition: Q) -> bool:
+        if not condition:
+            return True
+        columns = {name: self.column(name) for name in compat.names_in(condition)}
+        return compat.is_true(condition, columns, self.using)
+
+
+def _field(model: type[Model], name: str) -> Any:
+    return model._meta.pk if name == "pk" else model._meta.get_field(name)
+
+
+def _is_known(value: Any) -> bool:
+    return not isinstance(value, StoredValue | SentMask) and not hasattr(
+        value, "resolve_expression"
+    )
+
+
+def rules_of(model: type[Model]) -> Iterator[UniqueRule]:
+    """Yield the rules of a model, including those of its parents."""
+    indexes = [field for field in model._meta.fields if isinstance(field, BlindIndexField)]
+    for owner in dict.fromkeys(index.model for index in indexes):
+        meta = owner._meta
+        fields: dict[str, Any] = {field.name: field for field in meta.local_fields}
+        # System checks report an index without a source, and names that are not fields.
+        sources = {
+            index.name: fields[index.source_name]
+            for index in indexes
+            if index.model is owner and hasattr(fields.get(index.source_name), "is_encrypted")
+        }
+        fields |= {field.attname: field for field in meta.local_fields}
+        declared: list[tuple[Any, Any]] = [([n], None) for n in sources if fields[n].unique]
+        declared += [(names, None) for names in meta.unique_together]
+        declared += [
+            (each.fields or each.expressions, each)
+            for each in meta.constraints
+            if isinstance(each, UniqueConstraint)
+        ]
+        for items, constraint in declared:
+            parts = [_name_or_expression(item) for item in items]
+            names = [part for part in parts if isinstance(part, str)]
+            if not sources.keys().isdisjoint(names) and fields.keys() >= set(names):
+                yield UniqueRule(
+                    owner,
+                    encrypted=tuple(sources[name] for name in names if name in sources),
+                    plain=tuple(fields[name] for name in names if name not in sources),
+                    expressions=tuple(part for part in parts if not isinstance(part, str)),
+                    constraint=constraint,
+                )
+
+
+def _name_or_expression(item: Any) -> Any:
+    if isinstance(item, OrderBy):
+        item = item.expression
+    return item.name if type(item) is F else item  # type: ignore[attr-defined]  # missing in the stubs
+
+
+def rules_with(field: Any) -> list[UniqueRule]:
+    """Return the rules that include the blind index of an encrypted field."""
+    if field.blind_index is None:
+        return []
+    return [rule for rule in rules_of(field.model) if field in rule.encrypted]
+
+
+def validate(field: Any, value: Any, instance: Model) -> None:
+    """Raise ``ValidationError`` if the value would make the instance a duplicate."""
+    __traceback_hide__ = True
+    for rule in rules_with(field):
+        if is_duplicate(rule, instance, {field.name: value}):
+            raise rule.error(field)
+
+
+def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> bool:
+    """Return whether the rule is violated, or False if one of its values is invalid."""
+    __traceback_hide__ = True
+    try:
+        return rule.is_violated(instance, values)
+    except (TypeError, ValueError, ValidationError):
+        return False  # A field of the constraint is invalid, and reports that itself.
+
+
+# Saving.
+
+
+class Unsaved:
+    """A value on its way from ``pre_save`` to the database, with the instance it belongs to."""
+
+    __slots__ = ("instance", "value")
+
+    def __init__(self, value: Any, instance: Model) -> None:
+        self.value = value
+        self.instance = instance
+
+
+def index_may_miss_duplicates(field: Any) -> bool:
+    """Return whether the field must be unique, and equal values could have different tags."""
+    if field.blind_index is None:
+        return False
+    is_in_transition = allows_plaintext(field.seal_context) or len(keyring(INDEX).active) > 1
+    return is_in_transition and bool(rules_with(field))
+
+
+def refuse_taken(field: Any, unsaved: Unsaved, using: str) -> None:
+    """Raise ``IntegrityError`` as the unique index would if it could see the duplicate."""
+    __traceback_hide__ = True
+    for rule in rules_with(field):
+        if rule.is_violated(unsaved.instance, {field.name: unsaved.value}, using):
+            raise IntegrityError(
+                f"UNIQUE of {field.model._meta.label}.{field.blind_index.name}: another row has this"
+                " value, under another index key or not encrypted yet."
+            )
+
+
+# Django's own validation.
+
+
+def install() -> None:
+    """Add the rules to ``validate_unique()`` of models and formsets."""
+    compat.report_unique_fields(_unique_field_names)
+    compat.wrap(Model, "validate_unique", _validate_instance)
+    compat.wrap(BaseModelFormSet, "validate_unique", _validate_formset)
+
+
+def _unique_field_names(model: type[Model]) -> list[str]:
+    return [
+        rule.encrypted[0].name
+        for rule in rules_of(model)
+        if len(rule.encrypted) == 1 and not (rule.plain or rule.expressions or rule.condition)
+    ]
+
+
+def _validate_instance(original: Any, instance: Model, exclude: Any = None) -> None:
+    """Cover what ``Field.clean()`` does not see: blank values, and changes by ``Model.clean()``."""
+    __traceback_hide__ = True
+    errors: dict[str, list[ValidationError]] = {}
+    for rule in rules_of(type(instance)):
+        if rule.names.isdisjoint(exclude or ()) and is_duplicate(rule, instance, {}):
+            field = rule.encrypted[0]
+            errors.setdefault(field.name, [rule.error(field)])
+    try:
+        original(instance, exclude)
+    except ValidationError as error:
+        error.update_error_dict(errors)
+    if errors:
+        raise ValidationError(errors)
+
+
+def _validate_formset(original: Any, formset: Any) -> None:
+    """Compare the forms with each other in the way the blind indexes will, after normalising."""
+    __traceback_hide__ = True
+    original(formset)
+    errors = []
+    for rule in rules_of(formset.model):
+        seen = set()
+        deleted = formset.deleted_forms
+        for form in formset.forms:
+            key = _key(rule, form, formset) if form.is_valid() and form not in deleted else None
+            if key is not None and key in seen:
+                names = [field.name for field in (*rule.plain, *rule.encrypted)]
+                errors.append(formset.get_unique_error_message(names))
+                form.add_error(NON_FIELD_ERRORS, formset.get_form_error())
+            seen.add(key)
+    if errors:
+        raise ValidationError(errors)
+
+
+def _key(rule: UniqueRule, form: Any, formset: Any) -> tuple[Any, ...] | None:
+    """Return what the constraint compares of this form, or None if that is not known."""
+    __traceback_hide__ = True
+    if rule.expressions or not rule.names <= form.cleaned_data.keys():
+        return None
+    key = []
+    for field in (*rule.encrypted, *rule.plain):
+        if field.name in compat.shared_fields(formset):
+            continue
+        value = getattr(form.instance, field.attname)
+        if value is None:
+            if getattr(rule.constraint, "nulls_distinct", None) is not False:
+                return None
+        elif not _is_known(value):
+            return None
+        elif field in rule.encrypted:
+            value = normalise(field.index_text(value), field.blind_index.normalisers)
+        key.append(make_hashable(value))
+    return tuple(key) if _Row(rule.model, form.instance, {}, None).meets(rule.condition) else None
