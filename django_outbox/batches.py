@@ -50,11 +50,15 @@ class Claimed:
 
     row_id: int
     attempts: int
-    """This attempt included: the claim has counted it."""
+    """The attempts that count, including this one."""
     size: int
     message: Message
     unroutable_for: timedelta | None = None
     """Time since the message was first found unroutable; None: never, since it was enqueued or requeued."""
+    uncounted: int = 0
+    """1 if the column ``attempts`` includes one more, which only keeps the row's place in its aggregate."""
+    is_suspect: bool = False
+    """Whether a relay died or lost its lease while it held the row. Such a row is published alone."""
 
     @property
     def charged(self) -> int:
@@ -97,6 +101,9 @@ class Published:
 class Released:
     """The message was not tried: back to pending, the attempt refunded."""
 
+    stays_suspect: bool = False
+    """Whether the row was being published alone, and has to be published alone the next time too."""
+
 
 @dataclass(frozen=True, slots=True)
 class Expired:
@@ -113,6 +120,10 @@ class Retry:
     """The reason as one of a few words, for counting: ``Receipt.kind``."""
     is_charged: bool = True
     """False: the message is unroutable, and keeps the attempts that it had."""
+    refund: int = 0
+    """How much to subtract from the column ``attempts``."""
+    holds_place: bool = False
+    """Whether the column ``attempts`` then includes one that does not count: see ``Claimed.uncounted``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +133,8 @@ class Dead:
     reason: str
     cause: str = ""
     """As in Retry, or ``abandoned``: no attempt ever came back."""
+    refund: int = 0
+    """How much to subtract from the column ``attempts``."""
 
 
 Settlement: TypeAlias = Published | Released | Expired | Retry | Dead

@@ -7,6 +7,9 @@ only when it is its aggregate's first. A dead row of a topic that blocks makes i
 An *unroutable* row may wait for its queue for a day, and holds back only its own topic in the aggregate. To
 tell it apart, each busy row has to be read, and not just its index: a claim does so only while the relay
 knows of any (``Limits.unroutable_apart``), and else holds back too much.
+
+A row whose attempt does not count, after a crash or an outage, has to stay busy or its successors would overtake
+it. So it keeps that attempt in the column ``attempts``, and its ``last_error`` starts with ``NOT_COUNTED``.
 """
 
 from __future__ import annotations
@@ -252,6 +255,27 @@ def _truth(value: bool) -> str:
     return "TRUE" if value else "FALSE"
 
 
+# Values of ``last_error`` that a claim reads. They are stored and written into SQL: do not change them.
+
+NOT_COUNTED = "No attempt was counted: "
+#: The row was in flight, possibly beside others, when its lease expired.
+SUSPECT = f"{NOT_COUNTED}a relay died or lost its lease, so the message is published alone"
+#: Written before a suspect row is published. If this lease expires too, the attempt counts.
+ALONE = "A relay died or lost its lease, so the message was published alone"
+
+#: What a claim writes besides the lease. A row that still has a lease token was never settled. It becomes suspect,
+#: and ends up with its counted attempts, one uncounted attempt and the new one. These assignments have to precede
+#: that of the token, in this order, because MySQL reads what it has just set.
+COUNT_ATTEMPT = f"""
+attempts = attempts + CASE
+    WHEN lease_token IS NULL THEN 1
+    WHEN last_error = '{ALONE}' THEN 2
+    WHEN attempts > 1 AND substr(last_error, 1, {len(NOT_COUNTED)}) = '{NOT_COUNTED}' THEN 0
+    ELSE 1
+END,
+last_error = CASE WHEN lease_token IS NULL THEN last_error ELSE '{SUSPECT}' END
+"""
+
 #: Characters of ``leased_by`` that are kept.
 LEASED_BY_LENGTH = 100
 
@@ -288,7 +312,7 @@ MESSAGE_COLUMNS = (
 )
 #: What a claim returns. JSON columns are asked for as text: the payload travels exactly as stored and is decoded
 #: by nobody on the way. ``unroutable_for`` is no column, but the seconds since ``unroutable_since``.
-CLAIMED_COLUMNS = ("id", "attempts", "size", "unroutable_for", *MESSAGE_COLUMNS)
+CLAIMED_COLUMNS = ("id", "attempts", "size", "unroutable_for", "last_error", *MESSAGE_COLUMNS)
 
 
 def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
@@ -301,6 +325,7 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             attempts,
             size,
             unroutable_for,
+            last_error,
             message_id,
             payload,
             headers,
@@ -313,6 +338,9 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             correlation_id,
             causation_id,
         ) = row
+        # At the first attempt, the last error is from before a requeue or a replay.
+        uncounted = int(attempts > 1 and last_error.startswith(NOT_COUNTED))
+        attempts -= uncounted
         # Past the frozen class's __init__, which would take as long as all else here.
         message = object.__new__(Message)
         vars(message).update(
@@ -333,7 +361,8 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
         waited = None
         if unroutable_for is not None and attempts > 1:  # else a time from before it was requeued
             waited = timedelta(seconds=float(unroutable_for))
-        claimed.append(Claimed(row_id, attempts, size, message, waited))
+        is_suspect = uncounted == 1 and last_error == SUSPECT
+        claimed.append(Claimed(row_id, attempts, size, message, waited, uncounted, is_suspect))
     return tuple(claimed)
 
 
@@ -355,10 +384,10 @@ status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
 available_at = CASE WHEN delay IS NULL THEN available_at ELSE {due} END,
 unroutable_since = CASE
     WHEN is_charged = 1 THEN unroutable_since
-    WHEN attempts > 1 THEN coalesce(unroutable_since, {now})
+    WHEN attempts - refund > 1 THEN coalesce(unroutable_since, {now})
     ELSE {now}
 END,
-attempts = CASE WHEN is_charged = 0 AND attempts > 1 THEN attempts - 1 ELSE attempts END
+attempts = attempts - refund - CASE WHEN is_charged = 0 AND attempts - refund > 1 THEN 1 ELSE 0 END
 """
 
 # The statements of a settle, where an UPDATE can return what it has changed.
@@ -389,6 +418,8 @@ class FailedAttempt(NamedTuple):
     reason: str
     is_charged: int
     """1; or 0 where the message is unroutable, which costs it no attempt."""
+    refund: int = 0
+    """How much to subtract from ``attempts`` besides."""
 
 
 @dataclass(slots=True)
@@ -408,16 +439,19 @@ class Settled:
             match settlement:
                 case Published():
                     settled.published.append(row_id)
+                case Released(stays_suspect=True):
+                    settled.failed.append(FailedAttempt(row_id, 0.0, SUSPECT, 1))
                 case Released():
                     settled.released.append(row_id)
                 case Expired():
                     settled.expired.append(row_id)
-                case Retry(delay, reason, _, is_charged):
+                case Retry(delay, reason, _, is_charged, refund, holds_place):
                     seconds = max(delay.total_seconds(), 0.0)
-                    failed = FailedAttempt(row_id, seconds, _storable(reason), int(is_charged))
+                    text = _storable(NOT_COUNTED + reason if holds_place else reason)
+                    failed = FailedAttempt(row_id, seconds, text, int(is_charged), refund)
                     settled.failed.append(failed)
-                case Dead(reason):
-                    settled.failed.append(FailedAttempt(row_id, None, _storable(reason), 1))
+                case Dead(reason, _, refund):
+                    settled.failed.append(FailedAttempt(row_id, None, _storable(reason), 1, refund))
                 case _ as never:
                     assert_never(never)
         return settled

@@ -33,6 +33,7 @@ from django_outbox.databases.base import (
 )
 from django_outbox.databases.claims import (
     CLAIMED_COLUMNS,
+    COUNT_ATTEMPT,
     EXPIRED,
     FAILED,
     PUBLISHED,
@@ -128,11 +129,11 @@ SELECT id FROM {table} FORCE INDEX (PRIMARY)
 WHERE id IN {ids} AND status = 'pending' AND available_at <= {now} AND {free}
 FOR UPDATE SKIP LOCKED
 """
-_LEASE = """
-UPDATE {table} FORCE INDEX (PRIMARY)
-SET lease_token = %s, lease_expires_at = {now} + INTERVAL %s MICROSECOND, leased_by = %s,
-    attempts = attempts + 1
-WHERE id IN {ids}
+_LEASE = f"""
+UPDATE {{table}} FORCE INDEX (PRIMARY)
+SET {COUNT_ATTEMPT},
+    lease_token = %s, lease_expires_at = {{now}} + INTERVAL %s MICROSECOND, leased_by = %s
+WHERE id IN {{ids}}
 """
 _READ = "SELECT {columns} FROM {table} WHERE id IN {ids}"
 _AS = {"unroutable_for": f"TIMESTAMPDIFF(MICROSECOND, unroutable_since, {NOW}) / 1000000"}
@@ -156,7 +157,8 @@ WHERE id IN ({ids})
 """
 _SET_FAILED = """
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
-    row_id BIGINT PATH '$[0]', delay DOUBLE PATH '$[1]', reason TEXT PATH '$[2]', is_charged INT PATH '$[3]'
+    row_id BIGINT PATH '$[0]', delay DOUBLE PATH '$[1]', reason TEXT PATH '$[2]',
+    is_charged INT PATH '$[3]', refund INT PATH '$[4]'
 )) AS failed
 STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
 SET {changes}, lease_token = NULL, lease_expires_at = NULL

@@ -33,7 +33,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
+from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
 from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import (
     leads_to_server,
@@ -183,7 +183,7 @@ DIALECT = Dialect(
     id_in_list="id = ANY(translate(%s, '[]', '{}')::bigint[])",
     failed="""
         SELECT (value->>0)::bigint AS row_id, (value->>1)::float8 AS delay, value->>2 AS reason,
-            (value->>3)::integer AS is_charged, %s::uuid AS token
+            (value->>3)::integer AS is_charged, (value->>4)::integer AS refund, %s::uuid AS token
         FROM json_array_elements(%s)
     """,
 )
@@ -209,10 +209,10 @@ taken AS (
     ) AS summed
     WHERE running <= %s OR running = size
 )"""
-_LEASE = """
-UPDATE {table} AS message
-SET lease_token = %s, lease_expires_at = {now} + %s * INTERVAL '1 second', leased_by = %s,
-    attempts = attempts + 1
+_LEASE = f"""
+UPDATE {{table}} AS message
+SET {COUNT_ATTEMPT},
+    lease_token = %s, lease_expires_at = {{now}} + %s * INTERVAL '1 second', leased_by = %s
 WHERE message.id = ANY(ARRAY(SELECT id FROM taken))
 """
 _CLAIM = f"WITH {_DUE}, {_TAKEN} {_LEASE} RETURNING {{returning}}"

@@ -24,7 +24,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
+from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
 from django_outbox.databases.clock import as_stored
 
 if TYPE_CHECKING:
@@ -44,7 +44,8 @@ DIALECT = Dialect(
     id_in_list="id IN (SELECT value FROM json_each(%s))",
     failed="""
         SELECT json_extract(value, '$[0]') AS row_id, json_extract(value, '$[1]') AS delay,
-            json_extract(value, '$[2]') AS reason, json_extract(value, '$[3]') AS is_charged, %s AS token
+            json_extract(value, '$[2]') AS reason, json_extract(value, '$[3]') AS is_charged,
+            json_extract(value, '$[4]') AS refund, %s AS token
         FROM json_each(%s)
     """,
 )
@@ -63,7 +64,7 @@ RETURNING message_id, id, available_at, created_at
 # SQLite's write lock before it reads, whatever the transaction mode.
 _CLAIM = """
 UPDATE {table}
-SET lease_token = %s, lease_expires_at = {lease_end}, leased_by = %s, attempts = attempts + 1
+SET {count_attempt}, lease_token = %s, lease_expires_at = {lease_end}, leased_by = %s
 WHERE id IN (
     {with_busy}
     SELECT id FROM (
@@ -138,6 +139,7 @@ class SQLite(Database):
         sql, params = self._claiming(
             _CLAIM,
             limits,
+            count_attempt=COUNT_ATTEMPT,
             lease_end=NOW_PLUS.format(seconds="%s"),
             returning=", ".join(_AS.get(column, column) for column in CLAIMED_COLUMNS),
         )

@@ -47,7 +47,7 @@ class Probe:
     def _run(self) -> None:
         try:
             self.answer = self._publisher.probe()
-        except Exception as error:
+        except BaseException as error:  # without an answer, the breaker would never close
             self.answer = f"the probe raised {type(error).__name__}"
 
 

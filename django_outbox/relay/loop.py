@@ -16,11 +16,12 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 from math import inf
+from operator import attrgetter
 from time import monotonic, sleep
 
 from django.db import Error as DatabaseError
 
-from django_outbox.batches import Batch, Limits
+from django_outbox.batches import Batch, Claimed, Limits
 from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import read_clock
@@ -32,10 +33,10 @@ from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.health import Condition, Heartbeat, Watcher
-from django_outbox.relay.policy import BatchSize, ClaimCursor, settlements
+from django_outbox.relay.policy import BatchSize, ClaimCursor, is_exhausted, settlements
 from django_outbox.relay.process import Stop, Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
-from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, prolong_lease, settle
+from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
 
@@ -246,16 +247,58 @@ class Relay:
             return False
         if in_flight >= self._blocked_at:
             self._blocked_at = inf
+        is_full = len(batch) >= limits.rows
+        if any(each.is_suspect for each in batch.claimed):
+            self._publish_with_suspects(batch)
+            self._may_find_more = True
+            return True
+        self._publish(batch, is_full=is_full)
+        # After a batch that was not full, the next claim waits for news.
+        size = sum(each.size for each in batch.claimed)
+        self._may_find_more = is_full or 2 * size >= limits.bytes
+        return True
+
+    def _publish(self, batch: Batch, *, is_full: bool = False) -> None:
         self._in_flight.send(batch)
-        if len(batch) >= limits.rows:
+        if is_full:
             self._batch_size.grow(self._in_flight.publishers)
         while self._in_flight.must_settle_first and self._settle_next(_RECEIPTS_WAIT):
             pass
         self._in_flight.publish_inline()
-        # After a batch that was not full, the next claim waits for news.
-        size = sum(each.size for each in batch.claimed)
-        self._may_find_more = len(batch) >= limits.rows or 2 * size >= limits.bytes
-        return True
+
+    def _publish_with_suspects(self, batch: Batch) -> None:
+        """Publish the other rows first, then each suspect row while nothing else is in flight.
+
+        If the process dies again, it is then known which message was being published.
+        """
+        suspects: list[Claimed] = []
+        others: list[Claimed] = []
+        for each in batch.claimed:
+            is_tried = each.is_suspect and not is_exhausted(each.charged, self.settings.retry)
+            (suspects if is_tried else others).append(each)
+        # A row that has killed a relay on its own has more attempts, and so does not delay the rest again.
+        suspects.sort(key=attrgetter("attempts"))
+        with self._in_flight.holding(replace(batch, claimed=tuple(suspects))) as held:
+            self._publish(replace(batch, claimed=tuple(others)))
+            for suspect in suspects:
+                self._settle_all()
+                if self._is_stopping or monotonic() > batch.half_time:
+                    break
+                if suspect.message.topic not in self._breakers.reachable():
+                    continue
+                if alone := begin_alone(self.database, batch, suspect):
+                    rest = tuple(each for each in held.batch.claimed if each is not suspect)
+                    held.batch = replace(held.batch, claimed=rest)
+                    self._publish(alone)
+            self._settle_all()
+        self._settle(held)
+
+    def _settle_all(self) -> None:
+        """Settle what is in flight, unless the relay is told to stop first."""
+        while self._in_flight and not self._is_stopping:
+            self._settle_next(_RECEIPTS_WAIT)
+            self._heartbeat.beat(self.totals, self._breakers.outages)
+            self._report_condition()
 
     def _move_cursor(self, batch: Batch | None, began: float) -> None:
         """After a slow claim, have the next ones begin where it ended."""

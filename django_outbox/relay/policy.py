@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, TypeAlias, assert_never
 
@@ -250,7 +250,18 @@ def settlements(
             found[each.row_id] = decided
         else:
             found[each.row_id] = settlement(receipt, each.charged, policy, rng)
+        if each.uncounted or each.is_suspect:
+            found[each.row_id] = _allow_for_uncounted(each, found[each.row_id])
     return found
+
+
+def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
+    """Refund the row's uncounted attempt, or keep the row suspect if its attempt alone was not made."""
+    if isinstance(decided, Retry | Dead):
+        return replace(decided, refund=decided.refund + claimed.uncounted)
+    if isinstance(decided, Released) and not claimed.uncounted:
+        return Released(stays_suspect=True)
+    return decided
 
 
 def settlement(

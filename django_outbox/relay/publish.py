@@ -15,7 +15,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from math import inf
 from queue import Empty, SimpleQueue
@@ -24,6 +24,7 @@ from typing import TypeAlias
 
 from django_outbox.batches import Batch, Claimed
 from django_outbox.conf import OutboxSettings
+from django_outbox.exceptions import is_interrupt
 from django_outbox.observers import Publishing, publishing
 from django_outbox.publishers.base import Outcome, Publisher, Receipt, unexpected_error
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
@@ -85,6 +86,7 @@ class InFlightBatches:
         """Until when the publisher that works in this thread may take."""
         self._in_flight: list[InFlightBatch] = []
         self._inline: list[InFlightBatch] = []
+        self._held: list[InFlightBatch] = []
         self._finished: SimpleQueue[InFlightBatch] = SimpleQueue()
         self._handed_over: SimpleQueue[InFlightBatch | None] = SimpleQueue()
         self._threads = 0
@@ -122,6 +124,16 @@ class InFlightBatches:
                 self._threads += 1
                 threading.Thread(target=self._work, name="outbox publishing", daemon=True).start()
 
+    @contextmanager
+    def holding(self, batch: Batch) -> Iterator[InFlightBatch]:
+        """Keep rows that are not sent yet. Like other waiting rows, they are released if a handler takes long."""
+        held = InFlightBatch(None, batch, waiting={each.row_id for each in batch.claimed})
+        self._held.append(held)
+        try:
+            yield held
+        finally:
+            self._held.remove(held)
+
     @property
     def must_settle_first(self) -> bool:
         """Whether ``publish_inline`` would keep others in flight from being settled."""
@@ -156,8 +168,7 @@ class InFlightBatches:
 
     def _work(self) -> None:
         while (part := self._handed_over.get()) is not None:
-            with suppress(SystemExit):  # it would end this thread, which others count on
-                self._publish(part)
+            self._publish(part)
 
     def _publish(self, part: InFlightBatch) -> None:
         """Publish the batch and write its receipts down. Raises nothing that a publisher raises."""
@@ -172,7 +183,9 @@ class InFlightBatches:
                     )
             else:
                 self._publish_in_rounds(part.publisher, part, claimed)
-        except Exception as error:  # it is the contract of publishers to raise nothing
+        except BaseException as error:  # it is the contract of publishers to raise nothing
+            if is_interrupt(error) and threading.current_thread() is threading.main_thread():
+                raise
             rest = [each for each in claimed if each.row_id not in part.receipts]
             outages = unexpected_error(str(part.publisher), error, [each.message for each in rest])
             part.receipts.update(zip((each.row_id for each in rest), outages, strict=True))
@@ -228,7 +241,7 @@ class InFlightBatches:
                 self._beat()
                 if monotonic() < due:
                     continue
-                for part in self._in_flight:
+                for part in (*self._in_flight, *self._held):
                     kept = self._prolong(part.batch, set(part.waiting))
                     part.released += len(part.batch) - len(kept)
                     part.batch = kept

@@ -28,6 +28,7 @@ from django_outbox.batches import (
     Settlement,
 )
 from django_outbox.databases import Database
+from django_outbox.databases.claims import ALONE
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_transient
@@ -156,6 +157,23 @@ def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> N
         signals.send_message_dead(dead)
     if lost:
         signals.send_lease_lost([each.message for each in lost])
+
+
+def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | None:
+    """Record that a suspect row is about to be published alone, so that another crash counts against it.
+
+    Returns a batch of only this row, or None if its lease is lost.
+    """
+    rows = OutboxMessage.objects.using(database.alias)
+
+    def record() -> int:
+        with database.transaction():
+            held = rows.filter(id=suspect.row_id, lease_token=batch.token)
+            return held.update(attempts=suspect.attempts, last_error=ALONE)
+
+    if not database.retrying(record):
+        return None
+    return replace(batch, claimed=(replace(suspect, uncounted=0),))
 
 
 def prolong_lease(database: Database, batch: Batch, waiting: Set[int]) -> Batch:

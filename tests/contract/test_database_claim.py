@@ -205,7 +205,7 @@ def test_a_lapsed_lease_can_be_taken_by_another(database: Database) -> None:
     OutboxMessage.objects.update(lease_expires_at=DatabaseNow())
     taken = claim(database)
     assert ids(taken) == ids(lost)
-    assert [claimed.attempts for claimed in taken.claimed] == [2, 2]
+    assert [(each.attempts, each.is_suspect) for each in taken.claimed] == [(1, True), (1, True)]
     assert database.settle(lost.token, dict.fromkeys(ids(lost), Released())) == set(ids(lost))
     assert set(OutboxMessage.objects.values_list("attempts", "lease_token")) == {(2, taken.token)}
 

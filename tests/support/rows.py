@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from datetime import datetime, timedelta
+from typing import Any
 from uuid import UUID, uuid4
 
 from django.db import connections
 
+from django_outbox import enqueue
 from django_outbox.batches import Limits
 from django_outbox.databases import Database
 from django_outbox.databases.base import Inserted, NewMessage
@@ -65,3 +67,11 @@ def statements(inserts: int = 1) -> int:
         return 1
     returns = connections["default"].features.can_return_columns_from_insert
     return inserts if returns else 2 * inserts
+
+
+def enqueue_numbered(database: Database, count: int, start: int = 0, **options: Any) -> None:
+    """Commit events whose payloads are ``{"n": start}``, ``{"n": start + 1}`` and so on."""
+    topic = options.pop("topic", "invoice.issued")
+    with database.atomic():
+        for number in range(start, start + count):
+            enqueue(topic, {"n": number}, **options)

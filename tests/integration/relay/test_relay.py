@@ -15,6 +15,7 @@ from django.utils import timezone
 
 from django_outbox import enqueue, signals
 from django_outbox.conf import outbox_settings as settings_in_force
+from django_outbox.databases.claims import ALONE
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage, RelayProcess, Status
@@ -254,7 +255,7 @@ def test_a_publish_that_outlives_its_lease_is_never_forced(database, outbox_sett
     slow = relay_to(ScriptedPublisher(while_another_takes_over))
     assert slow.run_once() == Totals(claimed=1, lost=1)
     row.refresh_from_db()
-    assert (row.status, row.attempts, row.last_error) == (Status.PUBLISHED, 2, "")
+    assert (row.status, row.attempts, row.last_error) == (Status.PUBLISHED, 1, ALONE)
     assert lost == [(1, [row.message_id])]
 
 

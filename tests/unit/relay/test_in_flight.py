@@ -15,7 +15,7 @@ import pytest
 from django_outbox import Message
 from django_outbox.batches import Batch, Claimed
 from django_outbox.conf import outbox_settings
-from django_outbox.publishers.base import Receipt
+from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.testing import ScriptedPublisher
 from tests.support.publishing import make_message
@@ -71,6 +71,6 @@ def test_a_publisher_that_exits_takes_neither_the_thread_nor_the_next_batch_alon
     in_flight: InFlightBatches, publisher: Concurrent
 ) -> None:
     publisher.script = lambda message: sys.exit(1)
-    assert published(in_flight).receipts == {}
+    assert published(in_flight).receipts[1].outcome is Outcome.BROKER_DOWN
     publisher.script = ScriptedPublisher().script
     assert published(in_flight).receipts
