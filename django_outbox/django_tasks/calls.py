@@ -355,7 +355,7 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
 
 def _is_given_up(message: Message, failed: Failed) -> bool:
     """Whether the relay that runs the task makes no other attempt. A broker's consumer says so by ``give_up``."""
-    if failed.failure is Failure.UNAVAILABLE:
+    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE):
         return False
     with suppress(DatabaseError):
         messages = OutboxMessage.objects.using(outbox_alias())

@@ -33,6 +33,9 @@ class Outcome(Enum):
     """Its turn did not come, or a neighbour's fault took it along: no attempt is charged."""
     BROKER_DOWN = auto()
     """The broker cannot be reached or has blocked its publishers: no attempt is charged, the breaker opens."""
+    POSTPONED = auto()
+    """This message has to wait, for example for a database or a key provider that is down, while other messages
+    can be published: it is due again after a delay, and no attempt is counted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +51,8 @@ class Receipt:
     is_unroutable: bool = False
     """With REJECTED: nothing is wrong with the message, but it has nowhere to go until somebody changes the
     broker's set-up or the settings (no queue, no exchange, no permission). No attempt is charged."""
+    delay: timedelta | None = None
+    """With POSTPONED: how long to wait. None lets the relay choose."""
 
     @property
     def kind(self) -> str:
@@ -143,7 +148,9 @@ class InProcessPublisher:
 logger = logging.getLogger(__name__)
 
 
-def unexpected_error(alias: str, error: Exception, messages: Sequence[Message]) -> list[Receipt]:
+def unexpected_error(
+    alias: str, error: BaseException, messages: Sequence[Message]
+) -> list[Receipt]:
     """An outage for each of the messages: nobody knows what was sent, so all of it is sent again.
 
     Logs the traceback. The receipts name only the class, because the error's text may contain values.

@@ -33,7 +33,13 @@ from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.health import Condition, Heartbeat, Watcher
-from django_outbox.relay.policy import BatchSize, ClaimCursor, is_exhausted, settlements
+from django_outbox.relay.policy import (
+    BatchSize,
+    ClaimCursor,
+    Postponements,
+    is_exhausted,
+    settlements,
+)
 from django_outbox.relay.process import Stop, Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
@@ -106,6 +112,8 @@ class Relay:
             self.settings.unroutable_timeout, self.settings.breaker_cap
         )
         self._unroutable = UnroutableMessages(self.database, self.settings.retry.cap)
+        self._postponed: Postponements | None = None
+        """Only during ``drain``."""
         self._database_failures = 0
         self._logged = Totals()
         self._progress_at = monotonic() + _PROGRESS_INTERVAL
@@ -131,7 +139,12 @@ class Relay:
         """
         before = replace(self.totals)
         self._breakers.probe(wait=True)
-        self._loop(self._turn, stop, inf if max_seconds is None else monotonic() + max_seconds)
+        self._postponed = postponed = Postponements()
+        ends = inf if max_seconds is None else monotonic() + max_seconds
+        try:
+            self._loop(lambda: self._turn() and not postponed.are_repeating, stop, ends)
+        finally:
+            self._postponed = None
         return self.totals.since(before)
 
     @counting_repeats()
@@ -368,6 +381,8 @@ class Relay:
         self.totals.add(settled)
         self.totals.add(Totals(claimed=part.released, released=part.released))
         self._unroutable.record(claimed, decided)
+        if self._postponed is not None:
+            self._postponed.record(part.receipts)
 
     def _sleep(self, stop: Stop, wakeup: Wakeup) -> None:
         """Sleep until a message may be due, a broker is to be probed, or a heartbeat is."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, TypeAlias, assert_never
 
 from django_outbox.batches import Claimed, Dead, Expired, Published, Released, Retry, Settlement
@@ -180,6 +180,23 @@ class BatchSize:
             self._slow[alias] = 2 ** (rows.bit_length() - 1)
 
 
+@dataclass(slots=True)
+class Postponements:
+    """Notices that only postponed rows are left. They never run out of attempts, so a drain has to end there."""
+
+    are_repeating: bool = False
+    _rows: set[int] = field(default_factory=set)
+    """The rows that were postponed since a message last had another outcome."""
+
+    def record(self, receipts: Mapping[int, Receipt]) -> None:
+        """Record the receipts of a batch, by row id."""
+        if any(each.outcome is not Outcome.POSTPONED for each in receipts.values()):
+            self._rows.clear()
+        elif receipts:
+            self.are_repeating = self._rows.issuperset(receipts)
+            self._rows.update(receipts)
+
+
 # Batch -> rounds: in one round a strictly ordered aggregate has at most one message. Pure.
 
 OrderingOf: TypeAlias = Callable[[str], Ordering]
@@ -240,6 +257,8 @@ def settlements(
             found[each.row_id] = exhausted(each.attempts)
         elif receipt is None:
             found[each.row_id] = Released()
+        elif receipt.outcome is Outcome.POSTPONED:
+            found[each.row_id] = _postponed(each, receipt, policy, unroutable.probe_interval, rng)
         elif receipt.is_unroutable and receipt.outcome is Outcome.REJECTED:
             topic = each.message.topic
             cap = policy.cap if topic in probing else min(unroutable.probe_interval, policy.cap)
@@ -273,7 +292,7 @@ def settlement(
             return _PUBLISHED
         case Outcome.EXPIRED:
             return Expired()
-        case Outcome.NOT_SENT | Outcome.BROKER_DOWN:
+        case Outcome.NOT_SENT | Outcome.BROKER_DOWN | Outcome.POSTPONED:
             return Released()
         case Outcome.REJECTED | Outcome.FAILED if attempts >= policy.max_attempts:
             return Dead(receipt.reason, receipt.kind)
@@ -281,6 +300,20 @@ def settlement(
             return Retry(retry_delay(attempts, policy, rng), receipt.reason, receipt.kind)
         case _ as never:
             assert_never(never)
+
+
+def _postponed(
+    claimed: Claimed, receipt: Receipt, policy: RetryPolicy, longest: timedelta, rng: random.Random
+) -> Retry:
+    """Retry without counting the attempt: after the requested delay, or later the older the message is."""
+    message = claimed.message
+    if receipt.delay is not None:
+        delay = max(receipt.delay, policy.base)
+    else:
+        age = datetime.now(UTC) - message.created_at if message.created_at else policy.base
+        delay = min(max(age, policy.base), policy.cap, longest) * rng.uniform(0.5, 1)
+    refund = 0 if message.is_ordered else 1
+    return Retry(delay, receipt.reason, receipt.kind, refund=refund, holds_place=message.is_ordered)
 
 
 def _unroutable(

@@ -137,7 +137,7 @@ def test_a_connection_of_a_handler_that_broke_is_replaced_whatever_its_alias(dat
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(%s)", sessions)
     first, second = publish(received(), received())
-    assert (first.outcome, second.outcome) == (Outcome.BROKER_DOWN, Outcome.CONFIRMED)
+    assert (first.outcome, second.outcome) == (Outcome.POSTPONED, Outcome.CONFIRMED)
     assert sessions[0] != sessions[1]
 
 

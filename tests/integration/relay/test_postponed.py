@@ -1,0 +1,145 @@
+"""A consumer whose second database is down delays only its own messages, in order, and counts no attempt."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.db import InterfaceError, connections
+from django.utils import timezone
+
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.exceptions import PostponeMessage
+from django_outbox.models import OutboxMessage, Status
+from django_outbox.relay.loop import Relay
+from django_outbox.testing import Outbox
+from tests.conftest import WITH_MONGODB
+from tests.support.outages import database_away
+from tests.support.rows import enqueue_numbered
+
+on_every_database = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
+
+
+@pytest.fixture(autouse=True)
+def local_consumers(outbox_settings):
+    outbox_settings(PUBLISHERS=LOCAL, MAX_ATTEMPTS=2, BACKOFF_BASE=20)
+    with isolated_registry():
+        yield
+
+
+def declare(name, pattern, work=lambda message: None, **options):
+    """Declare a consumer, and return the list of the numbers that it handles."""
+    handled = []
+
+    @consumer(pattern, name=name, **options)
+    def handle(message):
+        work(message)
+        handled.append(message.payload["n"])
+
+    return handled
+
+
+def relay(times=1):
+    for _ in range(times):
+        Outbox().make_due()
+        Relay().drain()
+
+
+def states():
+    return list(OutboxMessage.objects.order_by("id").values_list("status", "attempts"))
+
+
+def lose_connection(message):
+    raise InterfaceError
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("options", [{}, {"database": "postgresql"}], ids=["reads", "inbox"])
+def test_other_topics_and_consumers_continue(database, options):
+    def read(message):
+        connections["postgresql"].ensure_connection()
+
+    reports = declare("reports", "invoice.*", read, **options)
+    ledger, mailer = declare("ledger", "invoice.*"), declare("mailer", "order.*")
+    enqueue_numbered(database, 12)
+    enqueue_numbered(database, 1, topic="order.placed")
+    with database_away("postgresql"):
+        relay(3)
+    assert (reports, ledger, mailer) == ([], list(range(12)), [0])
+    assert states() == [(Status.PENDING, 0)] * 12 + [(Status.PUBLISHED, 1)]
+    relay()
+    assert reports == ledger == list(range(12))
+
+
+@on_every_database
+def test_a_postponed_message_blocks_its_aggregate_and_keeps_all_its_attempts(database):
+    errors = [InterfaceError()] * 3 + [ValueError()] * 2
+    attempts = []
+
+    def work(message):
+        attempts.append(message.attempt)
+        raise errors.pop(0)
+
+    declare("reports", "invoice.*", work)
+    mailer = declare("mailer", "order.*")
+    enqueue_numbered(database, 1, aggregate=("account", "7"))
+    enqueue_numbered(database, 1, aggregate=("account", "7"), topic="order.placed")
+    relay(4)
+    assert mailer == []
+    relay()
+    assert attempts == [1, 1, 1, 1, 2]
+    assert states() == [(Status.DEAD, 2), (Status.PUBLISHED, 1)]
+
+
+def test_a_failing_consumer_does_not_kill_the_message_that_another_has_not_seen(database):
+    declare("reports", "invoice.*", lose_connection)
+    declare("ledger", "invoice.*", lambda message: 1 / 0)
+    enqueue_numbered(database, 1)
+    relay(3)
+    assert states() == [(Status.PENDING, 0)]
+
+
+def test_a_handler_postpones_for_as_long_as_it_asks_without_an_attempt(database):
+    def work(message):
+        raise PostponeMessage(timedelta(days=2), "the period is not open")
+
+    declare("ledger", "invoice.*", work)
+    enqueue_numbered(database, 1)
+    relay(3)
+    assert states() == [(Status.PENDING, 0)]
+    assert OutboxMessage.objects.get().available_at > timezone.now() + timedelta(days=1)
+
+
+def test_a_drain_ends_although_postponed_messages_are_due_again(database, outbox_settings):
+    outbox_settings(BACKOFF_BASE=0.00001, BACKOFF_CAP=0.00001, BATCH_SIZE=1)
+    calls = []
+
+    def work(message):
+        calls.append(message)
+        if len(calls) < 20:
+            raise InterfaceError
+
+    declare("reports", "invoice.*", work)
+    enqueue_numbered(database, 3)
+    relay()
+    assert states() == [(Status.PENDING, 0)] * 3
+
+
+def test_a_consumer_that_runs_into_timeouts_is_skipped_for_a_while(database, monkeypatch):
+    clock, calls = [0.0], []
+    monkeypatch.setattr("django_outbox.publishers.local.monotonic", lambda: clock[0])
+
+    def time_out(message):
+        calls.append(message)
+        clock[0] += 10
+        raise InterfaceError
+
+    declare("reports", "invoice.*", time_out)
+    enqueue_numbered(database, 5)
+    relay()
+    assert (len(calls), states()) == (2, [(Status.PENDING, 0)] * 5)
+    clock[0] += 300
+    relay()
+    assert len(calls) == 3
