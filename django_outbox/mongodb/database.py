@@ -43,9 +43,12 @@ from django_outbox.databases.base import (
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.capturing import log_class
 from django_outbox.databases.claims import (
+    ALONE,
     CLAIMED_COLUMNS,
     EVERYTHING,
     EXPIRED_REASON,
+    NOT_COUNTED,
+    SUSPECT,
     Dialect,
     FailedAttempt,
     Fragment,
@@ -314,9 +317,8 @@ class MongoDB(Database):
                 "lease_expires_at": now + timedelta(seconds=lease.seconds),
                 "leased_by": lease.leased_by,
             }
-            self._messages.update_many(
-                which, {"$set": taken, "$inc": {"attempts": 1}}, session=session
-            )
+            changes = {name: {"$literal": value} for name, value in taken.items()}
+            self._messages.update_many(which, [{"$set": _COUNT_ATTEMPT | changes}], session=session)
             # What was written before a column was there has none.
             rest = defaults(self._model, self.connection)
             documents = [rest | each for each in self._messages.find(which, session=session)]
@@ -559,6 +561,23 @@ def _within(most: int, sizes: Iterable[tuple[int, int]]) -> list[int]:
 
 # What a settle writes, as update pipelines. Each sees the document as it was.
 
+_WAS_SETTLED = {"$eq": [{"$ifNull": ["$lease_token", None]}, None]}
+_HAS_UNCOUNTED = {
+    "$and": [{"$gt": ["$attempts", 1]}, {"$eq": [{"$indexOfCP": ["$last_error", NOT_COUNTED]}, 0]}]
+}
+_NEW_ATTEMPTS = {
+    "branches": [
+        {"case": _WAS_SETTLED, "then": 1},
+        {"case": {"$eq": ["$last_error", ALONE]}, "then": 2},
+        {"case": _HAS_UNCOUNTED, "then": 0},
+    ],
+    "default": 1,
+}
+#: As ``COUNT_ATTEMPT`` in databases/claims.py.
+_COUNT_ATTEMPT: dict[str, Any] = {
+    "attempts": {"$add": ["$attempts", {"$switch": _NEW_ATTEMPTS}]},
+    "last_error": {"$cond": [_WAS_SETTLED, "$last_error", SUSPECT]},
+}
 _LEASE_ENDS = {"lease_token": None, "lease_expires_at": None}
 _PUBLISHED = [{"$set": {"status": "published", "published_at": "$$NOW", **_LEASE_ENDS}}]
 _RELEASED = [{"$set": {"attempts": {"$max": [0, {"$subtract": ["$attempts", 1]}]}, **_LEASE_ENDS}}]
@@ -577,7 +596,7 @@ def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
         since = {"$cond": [was_tried, {"$ifNull": ["$unroutable_since", "$$NOW"]}, "$$NOW"]}
         attempts = {"$cond": [was_tried, {"$subtract": ["$attempts", 1]}, "$attempts"]}
         changes |= {"unroutable_since": since, "attempts": attempts}
-    return [{"$set": changes}]
+    return [{"$set": {"attempts": {"$subtract": ["$attempts", message.refund]}}}, {"$set": changes}]
 
 
 def _hold(state: Any, key: str, token: str) -> bool:
