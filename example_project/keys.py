@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import base64
 import os
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from io import StringIO
 from pathlib import Path
+
+import environ
 
 RINGS = ("OUTBOX_KEYRING", "OUTBOX_INDEX_KEYRING")
 
@@ -21,3 +25,15 @@ def keep_development_keys(path: Path) -> None:
     text = "".join(f"{ring}=dev:primary:{key}\n" for ring, key in zip(RINGS, keys, strict=True))
     path.touch(mode=0o600)
     path.write_text(text)
+
+
+def read_variables(path: Path) -> None:
+    """Put the variables of a file into the environment, if the file exists.
+
+    django-environ alone would skip the first line of a file that begins with a byte order mark, and keep
+    spaces at the end of a line.
+    """
+    if path.is_file():
+        raw = path.read_bytes()
+        text = raw.decode("utf-16" if raw.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+        environ.Env.read_env(StringIO("\n".join(line.strip() for line in text.splitlines())))

@@ -15,19 +15,19 @@ import django
 import environ
 
 from example_project import mongodb
-from example_project.keys import keep_development_keys
+from example_project.keys import keep_development_keys, read_variables
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 
 env = environ.Env()
-env.read_env(BASE_DIR / ".env")
+read_variables(BASE_DIR / ".env")
 
 DEBUG = env.bool("DEBUG", default=True)
 # A key for everybody is none: good enough on a laptop, refused where DEBUG is off.
 SECRET_KEY = env.str("SECRET_KEY", **({"default": "example-for-development"} if DEBUG else {}))
 if DEBUG and "OUTBOX_KEYRING" not in env.ENVIRON:
     keep_development_keys(BASE_DIR / "development.keys")
-    env.read_env(BASE_DIR / "development.keys")
+    read_variables(BASE_DIR / "development.keys")
 ALLOWED_HOSTS = env.list("ALLOWED_HOSTS", default=[])
 # Pages and mails of errors print what was posted and what is in frames: masked.
 DEFAULT_EXCEPTION_REPORTER_FILTER = "django_outbox.encryption.debug.MaskingReporterFilter"

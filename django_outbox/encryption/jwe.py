@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from binascii import Error as Base64Error
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Mapping, Sequence
@@ -37,12 +38,16 @@ from django_outbox.encryption.keyrings import (
     Keyring,
     KeyState,
     derive,
+    derive_uncached,
     is_kid,
+    without_invisible,
 )
 
 #: The only member of a sealed member's wrapper.
 WRAPPER = "$jwe"
 _KEY_BYTES, _NONCE_BYTES, _TAG_BYTES = 32, 12, 16
+_LONGEST_TOPIC = 255
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _json = json.JSONEncoder().encode
 _read_json = json.JSONDecoder().raw_decode
 _FAILED = "the sealed member does not open: it is damaged."
@@ -163,7 +168,9 @@ def member_place(token: str) -> dict[str, Any] | None:
 
 def wrapping_key(key: Key, topic: str) -> bytes:
     """The key that wraps the content keys of this topic's members."""
-    return derive(key.secret, "payload", topic)
+    # The topic may come from a header that nothing has authenticated yet.
+    make = derive if len(topic) <= _LONGEST_TOPIC else derive_uncached
+    return make(key.secret, "payload", topic)
 
 
 def exported_jwk(keyring: Keyring, topic: str, kid: str | None = None) -> dict[str, str]:
@@ -187,7 +194,7 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
     """
     __traceback_hide__ = True
     keys: list[Key] = []
-    rest = text.strip()
+    rest = without_invisible(text)
     try:
         while rest:
             found, end = _read_json(rest)
@@ -251,6 +258,9 @@ def _header(protected: str) -> dict[str, Any]:
         or "crit" in header
     ):
         raise DecryptionFailed("the sealed member is not of the form A256KW with A256GCM.")
+    topic = header.get("top")
+    if isinstance(topic, str) and _SURROGATE.search(topic):
+        raise DecryptionFailed("the sealed member is damaged: its topic is not Unicode text.")
     if not is_kid(header.get("kid")):
         # The kid is untrusted input, so the error does not quote it.
         raise UnknownKey("the sealed member names no key that could be ours.")

@@ -56,10 +56,14 @@ def format_pae(*parts: str | bytes) -> bytes:
     return pae(*_PURPOSE, *parts)
 
 
-@lru_cache(maxsize=_CACHED_KEYS)
-def derive(root: bytes, *parts: str) -> bytes:
-    """The 32-byte key of this purpose. The same arguments give the same key, for ever."""
+def derive_uncached(root: bytes, *parts: str) -> bytes:
+    """Return the 32-byte key of this purpose. The same arguments always give the same key."""
+    __traceback_hide__ = True
     return HKDF(hashes.SHA256(), KEY_BYTES, salt=b"", info=format_pae(*parts)).derive(root)
+
+
+#: The cache keeps its arguments, so it is only for parts of a bounded length.
+derive = lru_cache(maxsize=_CACHED_KEYS)(derive_uncached)
 
 
 def fingerprint(root: bytes) -> str:
@@ -87,6 +91,8 @@ KID_LENGTH = 32
 _KID = re.compile(rf"[{KID_CHARACTERS}]{{1,{KID_LENGTH}}}")
 _FINGERPRINT = re.compile(r"[0-9a-f]{16}")
 _QUOTES = frozenset("\"'“”„")
+#: Also a byte order mark that was decoded as Latin-1 or, byte by byte, as ASCII, and DOS's end-of-file mark.
+_INVISIBLE = re.compile("[\ufeff\u200b-\u200f\u2060\x1a]|\xef\xbb\xbf|\udcef\udcbb\udcbf")
 _URL_ALPHABET = str.maketrans("-_", "+/")
 
 
@@ -205,6 +211,12 @@ class Keyring:
         return key
 
 
+def without_invisible(text: str) -> str:
+    """Return the text without what editors and copying add to keys: byte order marks, zero-width characters."""
+    __traceback_hide__ = True
+    return _INVISIBLE.sub("", text).strip()
+
+
 def parse_keyring(text: str, name: str = "default") -> Keyring:
     """A ring from its short form, as an environment variable or a file holds it.
 
@@ -213,9 +225,10 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
     comments. Raises ``KeyringError`` (form, length, no-primary, primaries, same-kid, same-key).
     """
     __traceback_hide__ = True
+    text = without_invisible(text)
     lines = (line for line in text.splitlines() if not line.lstrip().startswith("#"))
-    entries = re.split(r"[,\s]+", "\n".join(lines).strip(", \t\n"))
-    if entries == [""]:
+    entries = re.findall(r"[^,\s]+", "\n".join(lines))
+    if not entries:
         raise KeyringError("has no keys.", cause="empty", place=name)
     keys: list[Key] = []
     try:
@@ -231,6 +244,7 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
 def key_from_text(kid: str, state: str, text: str) -> Key:
     """One key from its base64 text (or fingerprint). Raises ``KeyringError`` (form, length)."""
     __traceback_hide__ = True
+    text = without_invisible(text)
     if _QUOTES & {*kid, *text}:
         raise KeyringError(
             "has quotes in it: remove the quotes. Docker's --env-file and mounted secrets keep them.",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -142,7 +143,11 @@ class FileKeys:
 
     def _read(self, name: str) -> str:
         try:
-            return self.path.read_text("utf-8-sig")  # Notepad begins with a byte order mark
+            raw = self.path.read_bytes()
+            # Windows PowerShell writes UTF-16 if the output of a command is redirected to a file.
+            return raw.decode(
+                "utf-16" if raw.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
+            )
         except FileNotFoundError:
             raise KeyringError(
                 f"has no keys: there is no file {self.path}.", cause="empty", place=name

@@ -26,7 +26,7 @@ from django_outbox.encryption.jwe import (
     seal_member,
     wrap,
 )
-from django_outbox.encryption.keyrings import Key, Keyring, KeyState
+from django_outbox.encryption.keyrings import Key, Keyring, KeyState, derive
 
 KEY = Key.of("2026a", os.urandom(32))
 RING = Keyring.of("default", [KEY])
@@ -187,3 +187,17 @@ def test_a_message_id_is_the_same_as_text_and_as_uuid():
 )
 def test_what_has_the_form_of_a_wrapper(value: object, expected: bool):
     assert is_wrapper(value) is expected
+
+
+@pytest.mark.parametrize(
+    "topic", ["x" * 256, "\ud800", ["x" * 256]], ids=["long", "surrogate", "list"]
+)
+@pytest.mark.parametrize("is_expected", [False, True])
+def test_an_odd_topic_in_the_header_is_refused_and_not_cached(topic, is_expected):
+    header = {"alg": "A256KW", "enc": "A256GCM", "kid": KEY.kid, "top": topic}
+    token = f"{encode_bytes(json.dumps(header).encode())}.{sealed().partition('.')[2]}"
+    place = {**PLACE, "topic": topic} if is_expected else PLACE
+    derive.cache_clear()
+    with pytest.raises((DecryptionFailed, UnknownKey)):
+        open_member(token, keyring=RING, **place)
+    assert derive.cache_info().currsize == 0
