@@ -341,13 +341,21 @@ def media_type(content_type: str) -> str:
     return content_type.partition(";")[0].strip().lower()
 
 
-@lru_cache(maxsize=1024)
 def _attribute(name: str) -> tuple[int, str | None]:
+    # Kafka and Celery allow names of any length, and the cache would keep them.
+    return _cached_attribute(name) if len(name) <= _LONGEST_CACHED_NAME else _read_attribute(name)
+
+
+def _read_attribute(name: str) -> tuple[int, str | None]:
     name = name.lower()
     for rank, prefix in enumerate(PREFIXES):
         if name.startswith(prefix.lower()) and _ATTRIBUTE.match(name, len(prefix)):
             return rank, name[len(prefix) :]
     return 0, None
+
+
+_LONGEST_CACHED_NAME = 255
+_cached_attribute = lru_cache(maxsize=1024)(_read_attribute)
 
 
 def _data(event: Mapping[str, Any]) -> str:

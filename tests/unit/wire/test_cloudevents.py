@@ -1,7 +1,8 @@
 import json
+import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 from hypothesis import given
@@ -314,3 +315,10 @@ def test_packed_headers_stand_among_the_others(packed, own):
     attributes, others = split_headers({"ce-id": "1", "ce-headers": packed, "x": "y"})
     assert attributes == {"id": "1"}
     assert others == {"x": "y", **own}
+
+
+def test_a_long_header_name_is_not_kept_after_its_message():
+    name = f"{uuid4()}{'x' * 1_000}"
+    references = sys.getrefcount(name)
+    assert split_headers({name: "1"}) == ({}, {name: "1"})
+    assert sys.getrefcount(name) == references
