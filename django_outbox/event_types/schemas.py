@@ -1,17 +1,19 @@
-"""JSON Schemas of payloads (2020-12), compiled once; errors that say where and which rule, never what stood there.
+"""JSON Schemas of payloads (2020-12), compiled once. Errors say what the schema asks for, never the payload's value.
 
-The validator's own texts quote the instance, so they are thrown away: only the path and the keyword
-are kept. A path can hold a value as well (an object keyed by e-mail address), so a step that the
+The validator's own texts quote the instance, so they are thrown away: only the path, the keyword
+and its value in the schema are kept. A path can hold a value as well (an object keyed by e-mail address), so a step that the
 schema does not name is shown as ``*``.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 from functools import lru_cache
+from itertools import islice
 from typing import Any
 from urllib.parse import unquote, urljoin
 
@@ -21,6 +23,10 @@ Schema = Mapping[str, Any]
 
 #: How many violations are listed; one is enough to refuse a payload.
 _LISTED = 5
+#: How many characters of a schema's value are shown.
+_SHOWN = 200
+#: The details of the validator's errors that come from the schema. All others may come from the payload.
+_OF_THE_SCHEMA = ("options", "expected_value", "types", "limit", "multiple_of", "pattern", "format")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +38,14 @@ class Violation:
 
     pointer: str
     keyword: str
+    expected: str = field(default="", compare=False)
+    """What the schema says under the keyword: the allowed values, the limit or the pattern."""
 
     def __str__(self) -> str:
         if self.keyword == "required":
             return f"{self.pointer} is required and missing"
-        return f"{self.pointer or '(the whole payload)'} breaks '{self.keyword}'"
+        expected = f" ({self.expected})" if self.expected else ""
+        return f"{self.pointer or '(the whole payload)'} breaks '{self.keyword}'{expected}"
 
 
 #: Half of a surrogate pair somewhere, or hundreds of levels.
@@ -78,6 +87,7 @@ class CompiledSchema:
     def __init__(
         self, schema: Schema, formats: Mapping[str, Callable[[str], bool]] | None = None
     ) -> None:
+        self._schema = schema
         try:
             self._validator = jsonschema_rs.Draft202012Validator(
                 dict(schema), formats=dict(formats or {}), validate_formats=True, offline=True
@@ -101,20 +111,47 @@ class CompiledSchema:
 
     def _found(self, payload: Any) -> list[Violation]:
         __traceback_hide__ = True
-        found: list[Violation] = []
-        for error in self._validator.iter_errors(payload):
-            path = error.evaluation_path
-            keyword = error.kind.name
-            if keyword == "falseSchema":
-                # `"additionalProperties": false` is reported as the schema `false` that it holds.
-                keyword = next((step for step in reversed(path) if isinstance(step, str)), keyword)
-            pointer = _shown_pointer(error.instance_path, path)
-            if isinstance(error.kind, jsonschema_rs.ValidationErrorKind.Required):
-                pointer += f"/{escape_step(error.kind.property)}"
-            found.append(Violation(pointer, keyword))
-            if len(found) == _LISTED:
-                break
-        return found
+        return list(map(self._violation, islice(self._validator.iter_errors(payload), _LISTED)))
+
+    def _violation(self, error: jsonschema_rs.ValidationError) -> Violation:
+        __traceback_hide__ = True
+        path = error.evaluation_path
+        keyword = error.kind.name
+        if keyword == "falseSchema":
+            # `"additionalProperties": false` is reported as the schema `false` that it holds.
+            keyword = next((step for step in reversed(path) if isinstance(step, str)), keyword)
+        pointer = _shown_pointer(error.instance_path, path)
+        if isinstance(error.kind, jsonschema_rs.ValidationErrorKind.Required):
+            pointer += f"/{escape_step(error.kind.property)}"
+        expected = self._expected(error, keyword, pointer)
+        return Violation(
+            pointer, keyword, expected if len(expected) <= _SHOWN else f"{expected[:_SHOWN]}…"
+        )
+
+    def _expected(self, error: jsonschema_rs.ValidationError, keyword: str, pointer: str) -> str:
+        """Return what the schema asks for at the place of the error."""
+        __traceback_hide__ = True
+        details: dict[str, Any] = error.kind.as_dict()
+        if keyword in ("anyOf", "oneOf", "propertyNames"):
+            branches = [[details["error"]]] if "error" in details else details.get("context", [])
+            if not all(branches):
+                return "exactly one alternative must match"
+            return " or ".join(self._alternative(errors[0], pointer) for errors in branches)
+        if keyword == "additionalProperties":
+            place = "".join(f"/{escape_step(str(step))}" for step in error.schema_path[:-1])
+            names = member_at(self._schema, f"{place}/properties")
+            return f"allowed: {_as_json(list(names))}" if names else ""
+        return next((_as_json(details[name]) for name in _OF_THE_SCHEMA if name in details), "")
+
+    def _alternative(self, error: jsonschema_rs.ValidationError, pointer: str) -> str:
+        __traceback_hide__ = True
+        found = self._violation(error)
+        is_same_place = found.pointer in (pointer, "")
+        return f"{found.keyword} {found.expected}".strip() if is_same_place else str(found)
+
+
+def _as_json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def name_matches(pattern: str, name: str) -> bool:

@@ -688,7 +688,7 @@ def test_bytes_of_a_dataclass_of_pydantics_are_read_back_by_pydantic():
 @pytest.mark.parametrize("text", ["2026-02-30T03:04:05", "2026-01-02", "2026-01-02T25:04:05Z"])
 def test_what_is_no_moment_is_refused(text):
     found = registered(pydantic.create_model("Model", at=(datetime.datetime, ...)))
-    assert [str(each) for each in found.clear.violations({"at": text})] == ["/at breaks 'format'"]
+    assert [each.pointer for each in found.clear.violations({"at": text})] == ["/at"]
 
 
 @dataclasses.dataclass

@@ -65,3 +65,30 @@ def test_what_the_validator_cannot_read_breaks_every_schema(payload):
     assert [str(found) for found in schema.violations(payload)] == [
         "(the whole payload) breaks 'Unicode or depth'"
     ]
+
+
+@pytest.mark.parametrize(
+    ("rule", "value", "named"),
+    [
+        ({"enum": ["EUR", "USD"]}, SECRET, '["EUR", "USD"]'),
+        ({"const": "EUR"}, SECRET, '"EUR"'),
+        ({"type": "integer"}, SECRET, '"integer"'),
+        ({"maxLength": 3}, SECRET, "3"),
+        ({"maxItems": 0}, [SECRET], "0"),
+        ({"exclusiveMinimum": 7.5}, 1, "7.5"),
+        ({"multipleOf": 25}, 1, "25"),
+        ({"pattern": "^[0-9]+$"}, SECRET, "^[0-9]+$"),
+        ({"format": "date"}, SECRET, '"date"'),
+        ({"anyOf": [{"$ref": "#/$defs/currency"}, {"type": "null"}]}, SECRET, '["CHF"]'),
+        ({"oneOf": [{"additionalProperties": {"const": 42}}, False]}, {SECRET: SECRET}, "42"),
+        ({"propertyNames": {"pattern": "^[0-9]$"}}, {SECRET: 1}, "^[0-9]$"),
+        ({"properties": {"total": {}}, "additionalProperties": False}, {SECRET: 1}, '["total"]'),
+        ({"enum": list(range(10_000))}, SECRET, "[0, 1, 2"),
+    ],
+)
+def test_a_violation_names_the_value_in_the_schema_and_none_of_the_payload(rule, value, named):
+    schema = {"properties": {"a": rule}, "$defs": {"currency": {"enum": ["CHF"]}}}
+    [violation] = CompiledSchema(schema).violations({"a": value})
+    assert named in str(violation)
+    assert SECRET not in str(violation)
+    assert len(str(violation)) < 300
