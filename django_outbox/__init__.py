@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from django_outbox.context import current_context
-    from django_outbox.messages import Message
+    from django_outbox.messages import Message, TypedMessage
     from django_outbox.producer import Event, enqueue, enqueue_many
 
 __version__ = "0.1.0"
@@ -19,12 +19,13 @@ __version__ = "0.1.0"
 _HOMES = {
     "Event": "django_outbox.producer",
     "Message": "django_outbox.messages",
+    "TypedMessage": "django_outbox.messages",
     "current_context": "django_outbox.context",
     "enqueue": "django_outbox.producer",
     "enqueue_many": "django_outbox.producer",
 }
 
-__all__ = ["Event", "Message", "current_context", "enqueue", "enqueue_many"]
+__all__ = ["Event", "Message", "TypedMessage", "current_context", "enqueue", "enqueue_many"]
 
 
 def __getattr__(name: str) -> Any:

@@ -182,10 +182,11 @@ def headers_problem(headers: Mapping[str, object]) -> str | None:
     for name, value in headers.items():
         problem = header_problem(name, value)
         if problem is not None:
-            return f"{name!r} {problem}"
+            shown = name[:SHORT_STRING_BYTES] if isinstance(name, str) else name
+            return f"{shown!r} {problem}"
         size += _header_size(name, value)
-    if size > HEADERS_BYTES:
-        return f"together take {size:,} bytes; at most {HEADERS_BYTES:,} travel with a message"
+        if size > HEADERS_BYTES:
+            return f"together take {size:,} bytes or more; at most {HEADERS_BYTES:,} travel with a message"
     return None
 
 
@@ -243,8 +244,9 @@ def value_problem(value: object) -> str | None:
     if isinstance(value, int):
         return None if -(2**63) <= value < 2**63 else "is a number of more than 64 bits"
     if isinstance(value, str):
-        problem = _string_problem(value)
-        if problem is None and len(value.encode()) > HEADERS_BYTES:
+        start = value[: HEADERS_BYTES + 1]  # enough to refuse a longer one
+        problem = _string_problem(start)
+        if problem is None and len(start.encode()) > HEADERS_BYTES:
             return f"is longer than {HEADERS_BYTES:,} bytes, all that travels with a message"
         return problem
     if isinstance(value, float):

@@ -107,13 +107,17 @@ class InvalidSchedule(RefusedMessage):
 
 
 class MessageTooLarge(RefusedMessage):
-    """The message would not fit through the broker. Nothing was written."""
+    """The message would not fit through the broker. Nothing was written.
 
-    def __init__(self, topic: str, size: int, limit: int) -> None:
+    If the payload is far above the limit, ``size`` is a lower bound.
+    """
+
+    def __init__(self, topic: str, size: int, limit: int, *, is_exact: bool = True) -> None:
+        has = "has" if is_exact else "has at least"
         super().__init__(
             topic,
             "payload",
-            f"{size:,} bytes, at most {limit:,} may travel. Store the document elsewhere and send"
+            f"{has} {size:,} bytes, but the limit is {limit:,}. Store the document elsewhere and send"
             " its address, or raise OUTBOX['MAX_MESSAGE_BYTES'].",
         )
         self.size = size

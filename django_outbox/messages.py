@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 from uuid import UUID, uuid5
 
 #: What a header may hold. AMQP tables can carry more, other transports cannot.
@@ -98,6 +98,19 @@ class Message:
     def is_ordered(self) -> bool:
         """Whether the message belongs to an aggregate, within which order is kept."""
         return self.aggregate_id != ""
+
+
+Event_co = TypeVar("Event_co", covariant=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TypedMessage(Message, Generic[Event_co]):
+    """The message that a consumer gets if it names a class instead of a topic.
+
+    ``event`` is the payload as an instance of that class, decrypted and upcast.
+    """
+
+    event: Event_co = field(repr=False, compare=False)
 
 
 def _finite(digits: str) -> float:

@@ -11,7 +11,7 @@ import json
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from itertools import chain, islice
 from operator import attrgetter
@@ -28,7 +28,7 @@ from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT, NewMessage
 from django_outbox.encryption.jwe import WRAPPER
-from django_outbox.event_types.adapters import plain_payload
+from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import EventType
 from django_outbox.event_types.sealing import seal_members, tag_of
 from django_outbox.exceptions import (
@@ -50,9 +50,11 @@ from django_outbox.validation import (
     Aggregate,
     aggregate_of,
     byte_length,
+    check_class,
     check_marks,
     check_payload,
     check_sealed,
+    default_version,
     due_of,
     event_type_of,
     headers_of,
@@ -60,9 +62,11 @@ from django_outbox.validation import (
     json_text,
     message_id_of,
     niceness_of,
+    refuse_oversized,
     schema_version_of,
     sequence_of,
     topic_of,
+    topic_of_class,
     write_json,
 )
 
@@ -74,10 +78,29 @@ except ImportError:
 __all__ = ["Event", "enqueue", "enqueue_many"]
 
 
-@dataclass(frozen=True, slots=True)
-class Event:
-    """One event for ``enqueue_many``. The fields mean what they mean to ``enqueue``.
+class _NoPayload:
+    def __repr__(self) -> str:
+        return "<the first argument>"
 
+
+_NO_PAYLOAD: Any = _NoPayload()
+
+
+def _named_by_class(instance: object) -> tuple[str, Any]:
+    """Return the topic and the payload of an event that was given as one argument."""
+    __traceback_hide__ = True
+    if isinstance(instance, str):
+        raise TypeError(
+            "The payload is missing. Pass a topic and a payload, or an instance of an event type."
+        )
+    return topic_of_class(type(instance)), instance
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class Event:
+    """One event for ``enqueue_many``: ``Event(topic, payload, …)`` or ``Event(instance, …)``.
+
+    The arguments are those of ``enqueue``.
     ``repr`` shows neither payload nor ids.
     """
 
@@ -92,6 +115,44 @@ class Event:
     available_at: datetime | None = field(default=None, kw_only=True)
     delay: timedelta | float | None = field(default=None, kw_only=True)
     schema_version: int = field(default=1, kw_only=True)
+
+    def __init__(
+        self,
+        topic: str | EventInstance,
+        payload: Any = _NO_PAYLOAD,
+        *,
+        aggregate: Aggregate = None,
+        sequence: int | None = None,
+        message_id: UUID | str | None = None,
+        headers: Mapping[str, HeaderValue] | None = None,
+        correlation_id: str | UUID = "",
+        causation_id: str | UUID = "",
+        available_at: datetime | None = None,
+        delay: timedelta | float | None = None,
+        schema_version: int | None = None,
+    ) -> None:
+        __traceback_hide__ = True
+        if payload is _NO_PAYLOAD:
+            topic, payload = _named_by_class(topic)
+        if schema_version is None:
+            schema_version = _version_of(topic, payload)
+        assign = object.__setattr__
+        assign(self, "topic", topic)
+        assign(self, "payload", payload)
+        assign(self, "aggregate", aggregate)
+        assign(self, "sequence", sequence)
+        assign(self, "message_id", message_id)
+        assign(self, "headers", headers)
+        assign(self, "correlation_id", correlation_id)
+        assign(self, "causation_id", causation_id)
+        assign(self, "available_at", available_at)
+        assign(self, "delay", delay)
+        assign(self, "schema_version", schema_version)
+
+
+def _version_of(topic: Any, payload: Any) -> int:
+    __traceback_hide__ = True
+    return 1 if type(payload) is dict else default_version(topic, type(payload))
 
 
 OnConflict = Literal["raise", "ignore"]
@@ -110,7 +171,7 @@ def enqueue(
     causation_id: str | UUID = "",
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
-    schema_version: int = 1,
+    schema_version: int | None = None,
     on_conflict: Literal["raise"] = "raise",
 ) -> OutboxMessage: ...
 
@@ -128,14 +189,14 @@ def enqueue(
     causation_id: str | UUID = "",
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
-    schema_version: int = 1,
+    schema_version: int | None = None,
     on_conflict: OnConflict,
 ) -> OutboxMessage | None: ...
 
 
+@overload
 def enqueue(
-    topic: str,
-    payload: Any,
+    topic: EventInstance,
     *,
     aggregate: Aggregate = None,
     sequence: int | None = None,
@@ -145,10 +206,48 @@ def enqueue(
     causation_id: str | UUID = "",
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
-    schema_version: int = 1,
+    schema_version: int | None = None,
+    on_conflict: Literal["raise"] = "raise",
+) -> OutboxMessage: ...
+
+
+@overload
+def enqueue(
+    topic: EventInstance,
+    *,
+    aggregate: Aggregate = None,
+    sequence: int | None = None,
+    message_id: UUID | str | None = None,
+    headers: Mapping[str, HeaderValue] | None = None,
+    correlation_id: str | UUID = "",
+    causation_id: str | UUID = "",
+    available_at: datetime | None = None,
+    delay: timedelta | float | None = None,
+    schema_version: int | None = None,
+    on_conflict: OnConflict,
+) -> OutboxMessage | None: ...
+
+
+def enqueue(
+    topic: str | EventInstance,
+    payload: Any = _NO_PAYLOAD,
+    *,
+    aggregate: Aggregate = None,
+    sequence: int | None = None,
+    message_id: UUID | str | None = None,
+    headers: Mapping[str, HeaderValue] | None = None,
+    correlation_id: str | UUID = "",
+    causation_id: str | UUID = "",
+    available_at: datetime | None = None,
+    delay: timedelta | float | None = None,
+    schema_version: int | None = None,
     on_conflict: OnConflict = "raise",
 ) -> OutboxMessage | None:
     """Write one event in the current transaction and return its row.
+
+    Pass a topic and a payload, or only an instance of a class that is registered with ``@event_type``. The
+    class of an instance decides its topic and ``schema_version``, and arguments that contradict it are
+    refused. Any other payload is version 1 unless ``schema_version`` is given.
 
     ``aggregate``: whose event it is, a saved model instance or ``(type, id)``; order is kept within
     it. ``sequence``: the aggregate's version, 0 or more. ``message_id``: the event's identity, a
@@ -163,6 +262,11 @@ def enqueue(
     """
     __traceback_hide__ = True
     _check_on_conflict(on_conflict)
+    if payload is _NO_PAYLOAD:
+        topic, payload = _named_by_class(topic)
+    topic = topic_of(topic)
+    if schema_version is None:
+        schema_version = _version_of(topic, payload)
     database = require_transaction(topic)
     prepared = _prepared(
         database.alias,
@@ -185,7 +289,7 @@ def enqueue(
 
 @overload
 def enqueue_many(
-    events: Iterable[Event],
+    events: Iterable[Event | EventInstance],
     *,
     on_conflict: OnConflict = "raise",
     returning: Literal["rows"] = "rows",
@@ -194,17 +298,22 @@ def enqueue_many(
 
 @overload
 def enqueue_many(
-    events: Iterable[Event], *, on_conflict: OnConflict = "raise", returning: Literal["count"]
+    events: Iterable[Event | EventInstance],
+    *,
+    on_conflict: OnConflict = "raise",
+    returning: Literal["count"],
 ) -> int: ...
 
 
 def enqueue_many(
-    events: Iterable[Event],
+    events: Iterable[Event | EventInstance],
     *,
     on_conflict: OnConflict = "raise",
     returning: Literal["rows", "count"] = "rows",
 ) -> list[OutboxMessage] | int:
     """Write any number of events in the current transaction: one statement per thousand, or per 4 MiB.
+
+    Each item is an ``Event``, or an instance of a registered class if it needs no options.
 
     Returns their rows in the order given, which is also the order of their ids. With
     ``on_conflict="ignore"`` events whose message id is already in the outbox are left out of it.
@@ -220,13 +329,13 @@ def enqueue_many(
     if returning not in ("rows", "count"):
         raise ValueError(f"returning must be 'rows' or 'count', not {returning!r}.")
     keeps_rows = returning == "rows"
-    events = iter(events)
-    first = next(events, None)
+    checked = _as_events(events)
+    first = next(checked, None)
     if first is None:
         return [] if keeps_rows else 0
     _check_on_conflict(on_conflict)
     database = require_transaction(first.topic)
-    batches = _batches(chain([first], events), database.alias)
+    batches = _batches(chain([first], checked), database.alias)
     begun = list(islice(batches, 2))
     # One statement writes all of its rows or none. Where one of several is refused, or a message id that
     # was brought along is known, the savepoint takes back what was written before.
@@ -244,6 +353,19 @@ def enqueue_many(
                 _send_enqueued(database, written)
     _send_enqueued(database, kept)
     return kept if keeps_rows else count
+
+
+def _as_events(items: Iterable[Event | EventInstance]) -> Iterator[Event]:
+    """Yield each item as an ``Event`` with a valid topic."""
+    __traceback_hide__ = True
+    for position, item in enumerate(items):
+        try:
+            event = item if isinstance(item, Event) else Event(item)
+            topic = topic_of(event.topic)
+        except RefusedMessage as refused:
+            refused.position = position
+            raise
+        yield event if topic is event.topic else replace(event, topic=topic)
 
 
 def _check_on_conflict(on_conflict: OnConflict) -> None:
@@ -344,15 +466,18 @@ def _prepared(
     """
     __traceback_hide__ = True
     settings = outbox_settings()
-    topic = topic_of(topic)
     route = settings.routes.route_for(topic)
     if route is None or route.kind not in EVENT_KINDS:
+        patterns = [each.pattern for each in settings.routes.of_kind(*EVENT_KINDS).routes]
         raise NoRoute(
             topic,
             "topic",
-            "no pattern of OUTBOX['ROUTES'] matches it, so no publisher would ever send it.",
+            "no pattern of OUTBOX['ROUTES'] matches it, so no publisher would ever send it. Add a route,"
+            f" or use a topic that matches one of {patterns}.",
         )
     schema_version = schema_version_of(topic, schema_version)
+    if type(payload) is not dict:
+        check_class(topic, schema_version, type(payload))
     identity = uuid7() if message_id is None else message_id_of(topic, message_id)
     aggregate_type, aggregate_id = aggregate_of(topic, aggregate)
     if sequence is not None:
@@ -375,7 +500,8 @@ def _prepared(
 
     event_type = event_type_of(topic, schema_version)
     if event_type is None:
-        text, index_tag = json_text(topic, payload, is_event=True), ""
+        text = json_text(topic, payload, is_event=True, limit=settings.max_message_bytes)
+        index_tag = ""
         if _SEALED in text:
             check_sealed(topic, identity, json.loads(text))
     else:
@@ -419,11 +545,14 @@ def _sealed(
     """The payload of a registered topic as it will be stored, its JSON text, and its index tag."""
     __traceback_hide__ = True
     given = payload
+    if type(payload) is not dict:
+        refuse_oversized(event_type.topic, payload)
     try:
         payload = plain_payload(payload, event_type.sensitive_fields.protect)
     except ValueError as error:
         raise InvalidPayload(event_type.topic, "payload", str(error)) from None
-    text = json_text(event_type.topic, payload, is_event=True)
+    limit = outbox_settings().max_message_bytes
+    text = json_text(event_type.topic, payload, is_event=True, limit=limit)
     # As JSON reads it back: dates are strings in it, and sealing does not touch the caller's objects.
     tree = json.loads(text)
     if _SEALED in text:

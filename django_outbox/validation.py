@@ -5,6 +5,7 @@ What is refused here is refused in the caller's transaction, before anything is 
 
 from __future__ import annotations
 
+import difflib
 import json
 import math
 import re
@@ -21,17 +22,24 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db.models import Model
 from django.utils import timezone
 
-from django_outbox.amqp import SHORT_STRING_BYTES, headers_problem
+from django_outbox.amqp import HEADERS_BYTES, SHORT_STRING_BYTES, headers_problem
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.encryption.conf import DEFAULT, encryption_settings
 from django_outbox.encryption.jwe import WRAPPER, member_kid
-from django_outbox.event_types.adapters import unprotected_member
-from django_outbox.event_types.registry import EventType, find_event_type, latest_version
+from django_outbox.event_types.adapters import field_values, unprotected_member
+from django_outbox.event_types.registry import (
+    EventType,
+    all_event_types,
+    event_types_of,
+    find_event_type,
+    latest_version,
+)
 from django_outbox.event_types.schemas import member_at, unescape_step
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sealing import is_foreign, sealed_members
 from django_outbox.event_types.sensitive_fields import Mark
+from django_outbox.event_types.sizes import SizeEstimate, TooDeep
 from django_outbox.exceptions import (
     InvalidHeader,
     InvalidIdentifier,
@@ -41,6 +49,7 @@ from django_outbox.exceptions import (
     InvalidSchemaVersion,
     InvalidSequence,
     InvalidTopic,
+    MessageTooLarge,
     UnknownTopic,
 )
 from django_outbox.messages import HeaderValue
@@ -71,14 +80,15 @@ def _is_passed_on() -> bool:
     return current_context().consumer != ""
 
 
-def topic_of(topic: str) -> str:
+def topic_of(topic: object) -> str:
     """Words separated by dots, at most 255 bytes."""
     if not isinstance(topic, str):
         raise InvalidTopic("…", "topic", f"must be a string, not {type(topic).__name__}.")
     plain = _exact_text(topic)
-    problem = _topic_problem(plain)
+    is_short = len(plain) <= SHORT_STRING_BYTES  # Only short topics may enter the cache.
+    problem = _topic_problem(plain) if is_short else _too_long(plain)
     if problem is not None:
-        shown = plain if plain.isprintable() and len(plain) <= SHORT_STRING_BYTES else "…"
+        shown = plain if is_short and plain.isprintable() else "…"
         raise InvalidTopic(shown, "topic", problem)
     return plain
 
@@ -86,6 +96,54 @@ def topic_of(topic: str) -> str:
 @lru_cache(maxsize=4096)
 def _topic_problem(topic: str) -> str | None:
     return form_problem(topic) or _too_long(topic)
+
+
+def topic_of_class(kind: type[Any]) -> str:
+    """Return the topic of an event that was given as an instance alone."""
+    topics = sorted({each.topic for each in event_types_of(kind)})
+    if len(topics) == 1:
+        return topics[0]
+    if topics:
+        raise InvalidTopic(
+            "…",
+            "topic",
+            f"{kind.__name__} is registered for several topics ({', '.join(topics)}). Pass the topic"
+            " before the instance.",
+        )
+    if issubclass(kind, type):
+        raise InvalidTopic("…", "topic", "is a class. Pass an instance of it.")
+    raise UnknownTopic(
+        "…",
+        "topic",
+        f"{kind.__name__} is not registered as an event type. Decorate it with @event_type in an app's"
+        " events.py, or pass a topic and a payload.",
+    )
+
+
+def default_version(topic: str, kind: type[Any]) -> int:
+    """Return the version of a payload of this class if the caller names none."""
+    return next((each.version for each in event_types_of(kind) if each.topic == topic), 1)
+
+
+def check_class(topic: str, version: int, kind: type[Any]) -> None:
+    """Refuse a topic or a version that contradicts the class of the payload."""
+    own = event_types_of(kind)
+    if not own or any(each.topic == topic and each.version == version for each in own):
+        return
+    for each in own:
+        if each.topic == topic:
+            raise InvalidSchemaVersion(
+                topic,
+                "schema_version",
+                f"is {version}, but {kind.__name__} is version {each.version}. Leave schema_version out,"
+                f" or pass an instance of the class of version {version}.",
+            )
+    raise InvalidTopic(
+        topic,
+        "topic",
+        f"{kind.__name__} is the event type of {own[0].topic!r}. Leave the topic out, or register the"
+        " class for this topic as well.",
+    )
 
 
 def schema_version_of(topic: str, version: int) -> int:
@@ -176,9 +234,10 @@ def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
             f"must be a string, a whole number or a UUID, not {kind}. For other keys pass"
             " aggregate=(type, id) with the id as you want it written.",
         )
-    if text.isascii() and text.isprintable() and len(text) <= SHORT_STRING_BYTES:
+    if len(text) <= SHORT_STRING_BYTES and text.isascii() and text.isprintable():
         return text
-    problem = "must not hold control characters." if _CONTROL.search(text) else _too_long(text)
+    has_control = _CONTROL.search(text, 0, SHORT_STRING_BYTES)
+    problem = "must not hold control characters." if has_control else _too_long(text)
     if problem is not None:
         raise InvalidIdentifier(topic, field, problem)
     return text
@@ -212,6 +271,11 @@ def headers_of(
         return {}, "{}"
     if not isinstance(headers, Mapping):
         raise InvalidHeader(topic, "headers", "must be a dict of names and plain values.")
+    if len(headers) > HEADERS_BYTES:
+        reason = (
+            f"there are {len(headers):,} of them; together they may take {HEADERS_BYTES:,} bytes."
+        )
+        raise InvalidHeader(topic, "headers", reason)
     copied: dict[str, HeaderValue] = {
         name: str(value) if isinstance(value, float) else value for name, value in headers.items()
     }
@@ -276,7 +340,7 @@ def _is_whole(value: object) -> bool:
 
 def _too_long(text: str) -> str | None:
     try:
-        size = len(text.encode())
+        size = byte_length(text)
     except UnicodeEncodeError:
         size = None
     if size is None:
@@ -297,8 +361,10 @@ def _too_long(text: str) -> str | None:
 #: the wrapper of a sealed member.
 MAX_DEPTH = 30
 
+#: Payloads up to this size are always serialised, so that the error can give their exact size.
+_ALWAYS_MEASURED = 4096
+
 _CONTAINERS = (dict, list, tuple)
-_LEAVES = frozenset({str, int, float, bool, type(None)})
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,39}")
 
 
@@ -316,11 +382,13 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
             f" schema_version={newest}), or register this version as well.",
         )
     if outbox_settings().require_event_types and not topic.startswith(f"{DJANGO_TASKS}."):
+        close = difflib.get_close_matches(topic, {each.topic for each in all_event_types()}, n=1)
+        guess = f" Did you mean {close[0]!r}?" if close else ""
         raise UnknownTopic(
             topic,
             "topic",
             f"no event type is registered for version {schema_version}, and"
-            " OUTBOX['REQUIRE_EVENT_TYPES'] is on. Register one in an app's events.py.",
+            f" OUTBOX['REQUIRE_EVENT_TYPES'] is on. Register one in an app's events.py.{guess}",
         )
     return None
 
@@ -398,18 +466,51 @@ def _sealed_elsewhere(kid: str | None, owner: str) -> str:
     )
 
 
-def json_text(topic: str, payload: Any, *, is_event: bool = False) -> str:
+def _keeps_its_shape(topic: str, payload: Any, limit: int | None) -> bool:
+    """Return whether JSON keeps each key as it is, and every database that many levels."""
+    __traceback_hide__ = True
+    estimate = SizeEstimate()
+    return _is_shallow(topic, estimate, payload, limit, MAX_DEPTH) and estimate.keeps_its_shape
+
+
+def refuse_oversized(topic: str, value: Any) -> None:
+    """Refuse an instance, or the arguments of a task, that is far too large, before it is converted."""
+    __traceback_hide__ = True
+    estimate = SizeEstimate(field_values(value.__class__))
+    # An instance need not become a level of JSON: pydantic's RootModel does not.
+    if not _is_shallow(topic, estimate, value, outbox_settings().max_message_bytes, 2 * MAX_DEPTH):
+        raise InvalidPayload(topic, "payload", _TOO_DEEP)
+
+
+def _is_shallow(
+    topic: str, estimate: SizeEstimate, value: Any, limit: int | None, levels: int
+) -> bool:
+    """Return whether the value has at most that many levels. Raise ``MessageTooLarge`` far above the limit."""
+    __traceback_hide__ = True
+    # Only the stored text decides about a payload near the limit: encrypted fields are stored without spaces.
+    budget = sys.maxsize if limit is None else 2 * limit + _ALWAYS_MEASURED
+    try:
+        remaining = estimate.remaining(value, budget, levels)
+    except TooDeep:
+        return False
+    if remaining < 0 and limit is not None:
+        raise MessageTooLarge(topic, budget - remaining, limit, is_exact=False)
+    return True
+
+
+def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | None = None) -> str:
     """The payload as JSON. Raises ``InvalidPayload`` where some reader could not read it back.
 
     In an event that a handler passes on, U+FFFD stands for the characters that no database holds.
+    A payload that is far larger than ``limit`` bytes raises ``MessageTooLarge`` without being serialised.
     """
     __traceback_hide__ = True
     try:
-        text = write_json(payload)
+        text = write_json(payload) if _keeps_its_shape(topic, payload, limit) else None
     except (TypeError, ValueError, RecursionError, OverflowError):
         text = None
     # Raised outside of the handler: a chained error of json or of a codec may hold the value.
-    if text is None or not _keeps_its_shape(payload, MAX_DEPTH):
+    if text is None:
         raise InvalidPayload(topic, "payload", next(_problems(payload), _TOO_DEEP))
     if _may_be_unstorable(text):
         if is_event and _is_passed_on():
@@ -444,24 +545,6 @@ class _Encoder(DjangoJSONEncoder):
 
 # Separators as jsonb writes them, so that the size is the size as stored.
 write_json = _Encoder(ensure_ascii=False, allow_nan=False).encode
-
-
-def _keeps_its_shape(value: Any, levels: int) -> bool:
-    """Whether JSON keeps each key as it is, and every database that many levels. On the hot path."""
-    if isinstance(value, SealedMember) or (not levels and isinstance(value, _CONTAINERS)):
-        return False
-    if isinstance(value, dict):
-        for key in value:
-            if not isinstance(key, str):
-                return False
-        value = value.values()
-    elif not isinstance(value, _CONTAINERS):
-        return True
-    levels -= 1
-    for member in value:
-        if type(member) not in _LEAVES and not _keeps_its_shape(member, levels):
-            return False
-    return True
 
 
 def _may_be_unstorable(text: str) -> bool:
@@ -499,7 +582,7 @@ def _reason(path: tuple[Any, ...], value: Any) -> str | None:
     for string in (path[-1] if path else "", value):
         if isinstance(string, str) and "\0" in string:
             return "a NUL character (U+0000) cannot be stored in a database."
-        if isinstance(string, str) and any("\ud800" <= each <= "\udfff" for each in string):
+        if isinstance(string, str) and _SURROGATE.search(string):
             return "half of a surrogate pair is no character of UTF-8."
     if isinstance(value, _CONTAINERS):
         return None

@@ -14,17 +14,22 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, overload
 
 from django.db import connections
 
+from django_outbox.event_types.adapters import instance_reader
+from django_outbox.event_types.instances import typed_message
+from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
-from django_outbox.messages import Message
+from django_outbox.messages import Message, TypedMessage
 from django_outbox.routing import matches, pattern_regex
 
 #: Takes a Message, or a list of them where the consumer has a batch size. What it returns is ignored.
 Handler: TypeAlias = Callable[[Any], object]
 F = TypeVar("F", bound=Handler)
+E = TypeVar("E")
+R = TypeVar("R")
 
 #: The size of the column ``ProcessedMessage.consumer``.
 MAX_NAME = 100
@@ -70,13 +75,19 @@ class Consumer:
     """Open the payload's sealed members for the handler; False: it gets them as they travelled."""
     on_dead_letter: Callable[[Message, str], object] | None = field(default=None, repr=False)
     """Called with the reason before a broker's message becomes a dead letter, again where that is repeated."""
+    event_classes: tuple[type[Any], ...] = ()
+    """If there are any, the handler gets each message as a ``TypedMessage`` of one of these classes."""
 
     def __post_init__(self) -> None:
         for problem in _problems(self):
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
-    def call(self, argument: object) -> None:
+    def call(self, argument: Any) -> None:
         """Call the handler. Raises where it turns out to be async: nothing would have been done."""
+        if self.event_classes and self.batch:
+            argument = [typed_message(each, *self.event_classes) for each in argument]
+        elif self.event_classes:
+            argument = typed_message(argument, *self.event_classes)
         returned = self.handler(argument)
         if inspect.iscoroutine(returned):
             returned.close()
@@ -90,8 +101,67 @@ class Consumer:
 _registered: dict[str, list[Consumer]] = {}
 
 
+@overload
 def consumer(
     *patterns: str,
+    name: str,
+    mode: Mode | str = ...,
+    drop_stale: bool = ...,
+    max_attempts: int | None = ...,
+    batch: int | None = ...,
+    database: str | None = ...,
+    open: bool = ...,
+) -> Callable[[F], F]: ...
+
+
+@overload
+def consumer(
+    event_class: type[E],
+    /,
+    *,
+    name: str,
+    mode: Mode | str = ...,
+    drop_stale: bool = ...,
+    max_attempts: int | None = ...,
+    batch: None = ...,
+    database: str | None = ...,
+    open: bool = ...,
+) -> Callable[[Callable[[TypedMessage[E]], R]], Callable[[TypedMessage[E]], R]]: ...
+
+
+@overload
+def consumer(
+    event_class: type[E],
+    /,
+    *,
+    name: str,
+    mode: Mode | str = ...,
+    drop_stale: bool = ...,
+    max_attempts: int | None = ...,
+    batch: int,
+    database: str | None = ...,
+    open: bool = ...,
+) -> Callable[[Callable[[list[TypedMessage[E]]], R]], Callable[[list[TypedMessage[E]]], R]]: ...
+
+
+@overload
+def consumer(
+    first: type[Any],
+    second: type[Any],
+    /,
+    *more: type[Any],
+    name: str,
+    mode: Mode | str = ...,
+    drop_stale: bool = ...,
+    max_attempts: int | None = ...,
+    batch: int | None = ...,
+    database: str | None = ...,
+    open: bool = ...,
+) -> Callable[[F], F]: ...
+
+
+def consumer(
+    *patterns: str | type[Any],
     name: str,
     mode: Mode | str = Mode.TRANSACTIONAL,
     drop_stale: bool = False,
@@ -99,8 +169,11 @@ def consumer(
     batch: int | None = None,
     database: str | None = None,
     open: bool = True,  # noqa: A002 - what it does to the sealed members
-) -> Callable[[F], F]:
+) -> Callable[[Any], Any]:
     """Make the function the consumer ``name`` of the topics that the patterns cover.
+
+    Instead of patterns, you can pass classes that are registered with ``@event_type``. The handler then
+    gets a ``TypedMessage``, whose ``event`` is an instance of the class.
 
     Two consumers of one topic are two names and two inbox rows. The function itself stays as it is
     and can be called in tests. Raises ``ImproperlyConfiguredOutbox`` for a declaration that cannot
@@ -111,11 +184,21 @@ def consumer(
             f'@consumer(name={name!r}): names no topic. Write @consumer("invoice.issued", …).'
         )
 
+    classes = tuple(each for each in patterns if isinstance(each, type))
+    topics = tuple(each for each in patterns if not isinstance(each, type))
+    if classes and topics:
+        raise ImproperlyConfiguredOutbox(
+            f"@consumer(name={name!r}): names both classes and topics. Name only classes, or only topics."
+        )
+    if classes:
+        topics = tuple(sorted({each.topic for kind in classes for each in event_types_of(kind)}))
+
     def register(handler: F) -> F:
         register_declared(
             Consumer(
                 name=name,
-                patterns=patterns,
+                patterns=topics,
+                event_classes=classes,
                 handler=handler,
                 mode=_mode(name, mode),
                 drop_stale=drop_stale,
@@ -244,7 +327,24 @@ def _problems(declared: Consumer) -> Iterator[str]:
             "batch needs mode='transactional': a batch is recorded and taken apart in one"
             " transaction."
         )
+    yield from _class_problems(declared)
     yield from _handler_problems(declared)
+
+
+def _class_problems(declared: Consumer) -> Iterator[str]:
+    for kind in declared.event_classes:
+        event_types = event_types_of(kind)
+        if not event_types:
+            yield f"{kind.__name__} is not registered as an event type. Decorate it with @event_type."
+        if not declared.open and any(each.has_personal for each in event_types):
+            yield (
+                f"{kind.__name__} has personal fields, which open=False leaves encrypted. Remove"
+                " open=False, or name the topic and read message.payload."
+            )
+        try:
+            instance_reader(kind)
+        except ValueError as error:
+            yield str(error)
 
 
 def _handler_problems(declared: Consumer) -> Iterator[str]:

@@ -10,14 +10,15 @@ from __future__ import annotations
 import dataclasses
 import enum
 import json
+import re
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, TypeAlias
 
 from django.core.serializers.json import DjangoJSONEncoder
 
@@ -31,8 +32,33 @@ _IsProtected = Callable[[str], bool]
 """Whether the member at a JSON pointer travels sealed, or not at all."""
 
 
+class _PydanticModel(Protocol):
+    @property
+    def model_fields_set(self) -> set[str]: ...
+
+
+class _MsgspecStruct(Protocol):
+    __struct_fields__: ClassVar[tuple[str, ...]]
+
+
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+#: An instance of a class that ``@event_type`` can register, as type checkers recognise it.
+EventInstance: TypeAlias = _PydanticModel | _MsgspecStruct | _Dataclass
+
+
+class UnreadablePayload(ValueError):
+    """A class refuses a payload. ``field`` is untrusted: it may be a key that the payload chose."""
+
+    def __init__(self, field: str) -> None:
+        super().__init__()
+        self.field = field
+
+
 class _Library(Protocol):
-    """Reads classes and writes their instances."""
+    """Reads classes, and writes and reads their instances."""
 
     name: str
     how_to_mark: str
@@ -42,6 +68,9 @@ class _Library(Protocol):
 
     def write(self, payload: Any, is_protected: _IsProtected) -> Any:
         """The instance as JSON-like Python."""
+
+    def read(self, kind: Any, text: str) -> Any:
+        """Return the instance that the JSON text describes, or raise ``UnreadablePayload``."""
 
 
 def schema_of(definition: type[Any]) -> Schema:
@@ -77,6 +106,108 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
                 ' Configure the model with ser_json_bytes="base64" and val_json_bytes="base64".'
             )
     raise ValueError(reason)
+
+
+@cache
+def instance_reader(kind: Any) -> Callable[[str], Any]:
+    """Return the function that builds an instance from JSON text, with the library that writes it.
+
+    Raises ``ValueError`` if the class cannot read what its instances write.
+    """
+    if not (_is_pydantic(kind) or _is_msgspec(kind) or dataclasses.is_dataclass(kind)):
+        raise ValueError(
+            f"{kind.__qualname__} is not a pydantic model, a msgspec Struct or a dataclass, so it has"
+            " no instances to build. Name its topic instead, and read message.payload."
+        )
+    library = _read(kind)[0] if dataclasses.is_dataclass(kind) else _libraries(kind)[0]
+    if library.name == "pydantic":
+        for each in _classes_within(kind, set()):
+            _refuse_one_way_fields(each)
+    return partial(library.read, kind)
+
+
+def _refuse_one_way_fields(kind: type[Any]) -> None:
+    """Raise ``ValueError`` for a field that pydantic writes and would then ignore or refuse."""
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    by_name = config.get("populate_by_name") or config.get("validate_by_name")
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    if decorators and any(
+        each.info.mode != "after" for each in decorators.model_validators.values()
+    ):
+        return  # The project's own validator decides what is read.
+    if decorators and decorators.computed_fields and config.get("extra") == "forbid":
+        raise ValueError(
+            f'{kind.__name__} writes computed fields, which extra="forbid" refuses when they are read.'
+            " Remove one of the two."
+        )
+    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
+        written, alias = field.serialization_alias or name, field.validation_alias or name
+        read = [*getattr(alias, "choices", [alias]), *([name] if by_name else [])]
+        if written not in read and field.exclude is not True:
+            raise ValueError(
+                f"{kind.__name__}.{name} is written as {written!r}, but is not read by that name."
+                f" Declare it with alias={written!r}."
+            )
+
+
+def _classes_within(kind: Any, seen: set[Any]) -> Iterator[type[Any]]:
+    """Yield the classes that a type mentions, also in the fields of those classes."""
+    for part in _parts(kind, set()):
+        if isinstance(part, type) and part not in seen:
+            seen.add(part)
+            yield part
+            for _, declared, _ in _members(part):
+                yield from _classes_within(declared, seen)
+
+
+@cache
+def field_values(root: Any) -> Callable[[Any], list[Any]]:
+    """Return a function that lists the values written of an instance within a ``root`` payload.
+
+    It leaves out every value that might not be written as it is, so it can be used for a lower bound of the size.
+    """
+    declared: set[type[Any]] = set()
+    with suppress(NameError, TypeError):  # Beside a schema, annotations need not be resolvable.
+        declared.update(_classes_within(root, set()))
+
+    @cache
+    def names_of(kind: Any) -> tuple[str, ...]:
+        # Of an instance of a subclass, pydantic writes only the fields of the declared class.
+        known = (base for base in kind.__mro__ if base in declared and _plain_fields(base))
+        return _plain_fields(next(known, kind))
+
+    return lambda value: [getattr(value, name, None) for name in names_of(value.__class__)]
+
+
+def _plain_fields(kind: type[Any]) -> tuple[str, ...]:
+    """Return the fields that are always written, and not by a serializer of the project's."""
+    if not (_is_pydantic(kind) or _is_msgspec(kind) or dataclasses.is_dataclass(kind)):
+        return ()
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    serializers = decorators.field_serializers.values() if decorators else ()
+    custom = {name for each in serializers for name in each.info.fields}
+    has_encoders = getattr(kind, "model_config", {}).get("json_encoders")
+    if "*" in custom or has_encoders or (decorators and decorators.model_serializers):
+        return ()
+    names = ["__pydantic_extra__"] if _is_pydantic(kind) else []
+    custom.update(decorators.computed_fields if decorators else ())
+    with suppress(NameError, TypeError):
+        for name, declared, extras in _members(kind):
+            is_field = name[0] != "_" and ClassVar not in (declared, typing.get_origin(declared))
+            notes = [*extras, *_parts(declared, set())]
+            if is_field and name not in custom and not any(map(_changes_writing, notes)):
+                names.append(name)
+    return tuple(names)
+
+
+def _changes_writing(annotation: Any) -> bool:
+    if isinstance(annotation, type):
+        return hasattr(annotation, "__get_pydantic_core_schema__") and not _is_pydantic(annotation)
+    # Reading a deprecated field would warn.
+    return not type(annotation).__name__.endswith("Validator") and any(
+        getattr(annotation, name, None)
+        for name in ("exclude", "exclude_if", "deprecated", "__get_pydantic_core_schema__")
+    )
 
 
 class _UnprotectedSecret(ValueError):
@@ -180,6 +311,17 @@ class _Msgspec:
             payload, str_keys=True, builtin_types=(Decimal,), enc_hook=_as_django_writes
         )
 
+    def read(self, kind: Any, text: str) -> Any:
+        __traceback_hide__ = True
+        import msgspec
+
+        try:
+            return msgspec.json.decode(text, type=kind)
+        except msgspec.DecodeError as error:
+            path = re.search(r"`\$\.(\w+)[^`]*`$", str(error))
+        # Raised outside of the handler, because the library's error may quote the value.
+        raise UnreadablePayload(path[1] if path else "")
+
 
 #: What msgspec writes as the name of a member.
 _MSGSPEC_KEY_TYPES = frozenset(
@@ -233,6 +375,17 @@ class _Pydantic:
         return _SecretWriter(is_protected, config.get("ser_json_bytes", "utf8")).written(
             payload, ""
         )
+
+    def read(self, kind: Any, text: str) -> Any:
+        __traceback_hide__ = True
+        from pydantic import ValidationError
+
+        try:
+            return _type_adapter(kind).validate_json(text)
+        except ValidationError as error:
+            path = error.errors()[0]["loc"]
+        # Raised outside of the handler, because the library's error quotes the value.
+        raise UnreadablePayload(str(path[0]) if path else "")
 
 
 @cache

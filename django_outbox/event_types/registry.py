@@ -6,14 +6,24 @@ first event is enqueued.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, TypeVar
 
+from django.core.serializers.json import DjangoJSONEncoder
+
 from django_outbox.encryption.normalisers import unknown
-from django_outbox.event_types.adapters import has_schema, refuse_marks_beside_schema, schema_of
+from django_outbox.event_types.adapters import (
+    has_schema,
+    plain_payload,
+    refuse_marks_beside_schema,
+    schema_of,
+)
 from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
+from django_outbox.exceptions import InvalidReceivedPayload
 from django_outbox.routing import form_problem
 
 #: How a sealed member looks on the wire: a JWE in compact form (RFC 7516) in a wrapper.
@@ -106,6 +116,7 @@ def event_type(
             )
         _registered[topic, version] = made
         _latest[topic] = max(version, _latest.get(topic, 0))
+        event_types_of.cache_clear()
         return definition
 
     return register
@@ -114,6 +125,19 @@ def event_type(
 def find_event_type(topic: str, version: int) -> EventType | None:
     """The event type of this topic in this version, or None."""
     return _registered.get((topic, version))
+
+
+@lru_cache(maxsize=1024)
+def event_types_of(kind: Any) -> tuple[EventType, ...]:
+    """Return the event types that a class is registered as, ordered by topic and version.
+
+    A class that is not registered counts as its nearest registered base class.
+    """
+    registered = all_event_types()
+    for base in kind.__mro__:
+        if found := tuple(each for each in registered if each.definition is base):
+            return found
+    return ()
 
 
 def latest_version(topic: str) -> int | None:
@@ -129,6 +153,7 @@ def all_event_types() -> list[EventType]:
 def forget_event_type(topic: str, version: int) -> None:
     """Take a registration back: for tests that register types of their own."""
     _registered.pop((topic, version), None)
+    event_types_of.cache_clear()
     versions = [known for other, known in _registered if other == topic]
     if versions:
         _latest[topic] = max(versions)
@@ -211,8 +236,8 @@ def upcasts(topic: str, version: int) -> Callable[[Function], Function]:
     """Register the step from ``version`` to ``version + 1`` of a topic.
 
     The function gets the payload, opened as far as the consumer may open it, and returns the payload
-    of the next version; it may change what it is given. Raises ``InvalidEventType`` for a second
-    upcaster of the same step.
+    of the next version, either as JSON-like objects or as an instance of that version's class. It may
+    change what it is given. Raises ``InvalidEventType`` for a second upcaster of the same step.
     """
 
     def register(function: Function) -> Function:
@@ -243,9 +268,39 @@ def upcast(topic: str, version: int, payload: Any) -> tuple[int, Any]:
             if find_event_type(topic, version) is None:
                 raise NoUpcaster(topic, version)
             break
-        payload = step(payload)
-        version += 1
+        version, payload = _upcast_result(topic, version, step, step(payload))
     return version, payload
+
+
+def version_after_upcasting(topic: str, version: int) -> int:
+    """Return the version in which handlers get a message that was sent in this version."""
+    while version < _latest.get(topic, 0) and (topic, version) in _upcasters:
+        version += 1
+    return version
+
+
+def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tuple[int, Any]:
+    """Return the version and the JSON form of what an upcaster returned. The class of an instance decides."""
+    __traceback_hide__ = True
+    reached = version + 1
+    if own := event_types_of(result.__class__):
+        later = [each.version for each in own if each.topic == topic and each.version > version]
+        if not later:
+            raise InvalidReceivedPayload(
+                topic,
+                reached,
+                f"the upcaster {_path(step)} returned {type(result).__name__}, which is version"
+                f" {own[0].version} of {own[0].topic!r}. Return version {reached}",
+            )
+        reached = later[0]
+    try:
+        text = json.dumps(plain_payload(result), cls=DjangoJSONEncoder, allow_nan=False)
+    except (TypeError, ValueError, RecursionError):
+        text = ""  # The error is not chained, because it may quote a value.
+    if not text:
+        reason = f"the upcaster {_path(step)} returned a value that cannot be written as JSON"
+        raise InvalidReceivedPayload(topic, reached, reason)
+    return reached, json.loads(text)
 
 
 def forget_upcaster(topic: str, version: int) -> None:

@@ -41,7 +41,7 @@ class SealedMember(dict[str, str]):
         return type(self), (self[WRAPPER], self.topic, self.source)
 
     def __eq__(self, other: object) -> bool:
-        return super().__eq__(other) if isinstance(other, dict) else self._refuse()
+        return super().__eq__(other) if isinstance(other, dict) else self.refuse()
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -49,10 +49,10 @@ class SealedMember(dict[str, str]):
     def __len__(self) -> int:
         """1 for serialisers. Any other caller, a truth test too, means the sealed value and gets ``UnknownKey``."""
         caller = sys._getframe(1).f_globals.get("__name__")
-        return 1 if caller in _WRITERS else self._refuse()
+        return 1 if caller in _WRITERS else self.refuse()
 
     def __contains__(self, name: object) -> bool:
-        return name == WRAPPER or self._refuse()
+        return name == WRAPPER or self.refuse()
 
     def get(self, name: str, default: object = None) -> str:
         """The token under ``$jwe``, for programs that open it themselves."""
@@ -61,9 +61,10 @@ class SealedMember(dict[str, str]):
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("__"):  # Python and libraries ask for what an object can do.
             raise AttributeError(name)
-        self._refuse()
+        self.refuse()
 
-    def _refuse(self, *args: object) -> NoReturn:
+    def refuse(self, *args: object) -> NoReturn:
+        """Raise ``UnknownKey``, which says how to get the missing key."""
         raise UnknownKey(
             f"belongs to {self.source!r} and is missing here. Ask that service for what manage.py outbox_keys"
             f" export --topic {self.topic} --kid {self.kid} prints, and put it into"
@@ -78,4 +79,4 @@ _READING = """
     add radd sub rsub mul rmul truediv rtruediv floordiv rfloordiv mod rmod neg abs round
 """
 for _name in ("values", *(f"__{name}__" for name in _READING.split())):
-    setattr(SealedMember, _name, SealedMember._refuse)
+    setattr(SealedMember, _name, SealedMember.refuse)

@@ -130,6 +130,11 @@ class SensitiveFields:
         """Whether any member can bear the mark."""
         return mark in self._root.marks_below
 
+    @property
+    def names(self) -> frozenset[str]:
+        """The names of the payload's top-level fields that the schema declares."""
+        return self._root.names
+
     def marked_steps(self) -> set[str]:
         """The payload's own members and items that bear a mark or hold one, as steps of a JSON pointer."""
         return {step for step, position in self._root.below() if position.marks_below}

@@ -1,0 +1,64 @@
+"""Give a handler the payload of a message as an instance of its event type's class."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields
+from typing import Any, TypeVar
+
+from django_outbox.encryption.jwe import WRAPPER
+from django_outbox.event_types.adapters import UnreadablePayload, instance_reader
+from django_outbox.event_types.registry import EventType, event_types_of
+from django_outbox.event_types.schemas import escape_step
+from django_outbox.event_types.sealed_member import SealedMember
+from django_outbox.event_types.sensitive_fields import Mark
+from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
+from django_outbox.messages import Message, TypedMessage
+
+Instance = TypeVar("Instance")
+
+_FIELDS = tuple(each.name for each in fields(Message))
+
+
+class UnhandledSchemaVersion(UnknownSchemaVersion):
+    """A message has another topic or version than the classes that its consumer asks for."""
+
+    def __init__(self, message: Message, classes: Sequence[type[Any]]) -> None:
+        MalformedMessage.__init__(
+            self,
+            f"schema version {message.schema_version} of {message.topic!r}",
+            f"cannot be read as {' or '.join(each.__name__ for each in classes)}. Add an upcaster,"
+            " or name the class of this version in the consumer",
+        )
+
+
+def typed_message(message: Message, *classes: type[Instance]) -> TypedMessage[Instance]:
+    """Return a message that a handler received, with its payload as an instance in ``event``.
+
+    Of several classes, the one that is registered for the message's topic and version is used.
+
+    Raises ``UnknownSchemaVersion`` if none of the classes is, ``InvalidReceivedPayload`` if the class refuses
+    the payload, and ``UnknownKey`` if a field of another service's event could not be decrypted.
+    """
+    __traceback_hide__ = True
+    for kind in classes:
+        for each in event_types_of(kind):
+            if (each.topic, each.version) == (message.topic, message.schema_version):
+                given = {name: getattr(message, name) for name in _FIELDS}
+                return TypedMessage(**given, event=_instance(message, kind, each))
+    raise UnhandledSchemaVersion(message, classes)
+
+
+def _instance(message: Message, kind: Any, event_type: EventType) -> Any:
+    __traceback_hide__ = True
+    if WRAPPER in message.body:
+        for member in event_type.sensitive_fields.members(message.payload, Mark.SENSITIVE):
+            if isinstance(member.value, SealedMember):
+                member.value.refuse()
+    try:
+        return instance_reader(kind)(message.body)
+    except UnreadablePayload as error:
+        is_declared = error.field in event_type.sensitive_fields.names
+        what = f"/{escape_step(error.field)}" if is_declared else "the payload"
+    reason = f"{kind.__name__} refuses {what}, although it fits the schema"
+    raise InvalidReceivedPayload(message.topic, event_type.version, reason)
