@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import inspect
-import json
-import re
+import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial, wraps
 from http import HTTPStatus
-from io import BytesIO
 from typing import Any, TypeVar, overload
 from uuid import UUID, uuid4
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
-from django.core.files.uploadedfile import UploadedFile
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db import Error as DatabaseError
 from django.db.models import Q, QuerySet
-from django.http import HttpRequest, HttpResponse, JsonResponse, QueryDict
+from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.http.response import HttpResponseBase
-from django.utils.datastructures import MultiValueDict
 
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
@@ -33,99 +27,17 @@ from django_outbox.exceptions import (
     MessageInProgress,
     ResponseNotStorable,
 )
+from django_outbox.idempotency import compat
 from django_outbox.idempotency.calls import insert_if_missing, own_transaction
+from django_outbox.idempotency.identity import (
+    MalformedKey,
+    RequestIdentity,
+    default_scope,
+    identify,
+    parse_key,
+)
 from django_outbox.logs import forget_frames
 from django_outbox.models import StoredResponse
-
-# What identifies an idempotent HTTP request: its key, its scope, and what it asks for.
-#
-# The key is the client's (draft-ietf-httpapi-idempotency-key-header): an RFC 9651 string in quotes, or
-# bare, as Stripe's clients send it. Only digests leave this module: the stored rows hold no key, and
-# without the key, which is random, no request's body can be guessed from them.
-
-#: Characters; Stripe's bound.
-MAX_KEY = 255
-_QUOTED = re.compile(r'"((?:[\x20-\x21\x23-\x5b\x5d-\x7e]|\\["\\])*)"', re.ASCII)
-_BARE = re.compile(r"[\x21\x23-\x2b\x2d-\x7e]+", re.ASCII)  # visible, no quote, no comma
-_ESCAPE = re.compile(r"\\(.)")
-
-
-class MalformedKey(ValueError):
-    """The header is no usable key. The text says why and holds nothing of it."""
-
-
-@dataclass(frozen=True, slots=True)
-class RequestIdentity:
-    """Two digests: which request this claims to be, and what it asks for."""
-
-    key_digest: str
-    """Of scope, method, path and key: the same for every retry."""
-    fingerprint: str = field(repr=False)
-    """Of query, content type and body, under the key: differs when a key is used for another request."""
-
-
-def parse_key(header: str) -> str:
-    """The key in an ``Idempotency-Key`` header. Raises ``MalformedKey``."""
-    text = header.strip(" \t")
-    if quoted := _QUOTED.fullmatch(text):
-        key = _ESCAPE.sub(r"\1", quoted[1])
-    elif _BARE.fullmatch(text):
-        key = text
-    else:
-        raise MalformedKey("is neither a quoted string (RFC 9651) nor visible ASCII characters")
-    if not 1 <= len(key) <= MAX_KEY:
-        raise MalformedKey(f"must have 1 to {MAX_KEY} characters")
-    return key
-
-
-def identify(request: HttpRequest, key: str, scope: str) -> RequestIdentity:
-    """Digest the request. Reads its body; what Django raises for a body too large is raised on."""
-    __traceback_hide__ = True  # from error reports: the scope may be somebody's credentials
-    parts = [scope, request.method or "", request.path, key]
-    fingerprint = hmac.new(key.encode(), digestmod=hashlib.sha256)
-    fingerprint.update(_packed([request.META.get("QUERY_STRING", ""), request.content_type or ""]))
-    for piece in _body(request):
-        fingerprint.update(piece)
-    return RequestIdentity(hashlib.sha256(_packed(parts)).hexdigest(), fingerprint.hexdigest())
-
-
-def default_scope(request: HttpRequest) -> str:
-    """Who is asking: the user, else the credentials in ``Authorization``, else anybody.
-
-    Where clients renew tokens between retries without a Django session, pass a ``scope`` that says
-    whose token it is.
-    """
-    user = getattr(request, "user", None)
-    if user is not None and user.is_authenticated:
-        return f"user {user.pk}"
-    credentials = request.headers.get("Authorization", "")
-    return f"credentials {credentials}" if credentials else "anybody"
-
-
-def _packed(parts: list[str]) -> bytes:
-    return json.dumps(parts).encode()
-
-
-def _body(request: HttpRequest) -> Iterator[bytes]:
-    if request.content_type != "multipart/form-data":
-        yield request.body
-        return
-    # A retry has another boundary between the same parts, and reading a form uses up the body.
-    fields, uploads = _form(request)
-    yield json.dumps(sorted(fields.lists())).encode()
-    for name, files in sorted(uploads.lists()):
-        for file in files:
-            yield json.dumps([name, file.name, file.content_type, file.size]).encode()
-            yield from file.chunks()
-            file.seek(0)
-
-
-def _form(request: HttpRequest) -> tuple[QueryDict, MultiValueDict[str, UploadedFile[Any]]]:
-    if request.method == "POST":
-        return request.POST, request.FILES
-    # Django parses forms only for POST. Parsing a copy leaves the body for the view.
-    return request.parse_file_upload(request.META, BytesIO(request.body))
-
 
 # Responses to idempotent requests: reserve a key, store what was answered, answer it again.
 #
@@ -155,8 +67,9 @@ _BODY_HEADERS = frozenset(
     {"content-disposition", "content-encoding", "content-language", "content-type", "etag"}
 )
 _REMEDY = (
-    "Put @idempotent_request on the view itself, or on dispatch() of its class, and no"
-    " transaction.atomic around it."
+    "@idempotent_request opens the view's transaction itself, so do not wrap it in transaction.atomic."
+    " With ATOMIC_REQUESTS, put it on the function that the URL pattern calls (above @api_view), or on"
+    " dispatch() of the class. With django-ninja, apply it to the callbacks of the API's URL patterns."
 )
 
 
@@ -326,7 +239,7 @@ class IdempotencyPolicy:
             yield "methods", 'must be a list of methods in capitals: ["POST", "PATCH"].'
         for option in ("expires", "lease"):
             if getattr(self, option) <= timedelta(0):
-                yield option, "must be longer than nothing."
+                yield option, "must be a positive timedelta."
         if isinstance(self.keep_headers, str):
             yield "keep_headers", 'must be a list of names: ["X-Order-Id"].'
         elif any(name.lower() == "set-cookie" for name in self.keep_headers):
@@ -341,11 +254,13 @@ def idempotent_request(view: View, /) -> View: ...
 @overload
 def idempotent_request(**options: Any) -> Callable[[View], View]: ...
 def idempotent_request(view: Any = None, /, **options: Any) -> Any:
-    """Let clients repeat requests to this view safely; options are :class:`IdempotencyPolicy`'s.
+    """Let clients repeat requests to this view safely. The options are those of :class:`IdempotencyPolicy`.
 
-    For functions, sync or async, and for classes through ``method_decorator(…, name="dispatch")``.
-    The view runs in one transaction together with the storing of its response, so it is taken out of
-    ``ATOMIC_REQUESTS`` for that database.
+    Decorates a view function or a method of a class-based view, synchronous or asynchronous, in Django and in
+    Django REST framework. With django-ninja, use ``decorate_view(idempotent_request)``.
+
+    The view runs in one transaction with the storing of its response. That transaction replaces the one of
+    ``ATOMIC_REQUESTS`` for the same database.
     """
     policy = IdempotencyPolicy(**options)
     return _decorate(view, policy) if view is not None else partial(_decorate, policy=policy)
@@ -357,16 +272,49 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
             f"@idempotent_request does not decorate the class {view.__name__} itself. Write"
             ' @method_decorator(idempotent_request, name="dispatch").'
         )
-    is_atomic = policy.using not in getattr(view, "_non_atomic_requests", ())
-    is_async = _is_async(view)
+    if compat.is_ninja_operation(view):
+        # Above @api.post(): django-ninja holds the undecorated function, and would never call the wrapper.
+        from ninja.decorators import decorate_view
 
-    def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        answer = _answer_async if is_async else _answer
-        return answer(request, partial(view, request, *args, **kwargs), policy, is_atomic)
+        decorate_view(partial(_decorate, policy=policy))(view)
+    is_atomic = not compat.is_non_atomic(view, policy.using)
+    is_async = _is_async(view)
+    is_dispatch = getattr(view, "__name__", "") == "dispatch"
+
+    @wraps(view)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        request = _request_among(args, kwargs, view)
+        # dispatch() is a plain function, but returns a coroutine if the handlers of its class are async.
+        is_of_async_class = is_dispatch and bool(args) and getattr(args[0], "view_is_async", False)
+        answer = _answer_async if is_async or is_of_async_class else _answer
+        call = partial(view, *args, **kwargs)
+        # Inside a view of REST framework, Django has applied ATOMIC_REQUESTS already.
+        return answer(request, call, policy, is_atomic and not _is_of_rest_framework(request))
 
     if iscoroutinefunction(view):
         markcoroutinefunction(wrapper)
-    return transaction.non_atomic_requests(using=policy.using)(wraps(view)(wrapper))
+    if "ninja" in sys.modules and inspect.isfunction(view):
+        # django-ninja would look up annotations that are strings in this module, not in the view's.
+        with suppress(Exception):
+            vars(wrapper)["__signature__"] = inspect.signature(view, eval_str=True)
+    return transaction.non_atomic_requests(using=policy.using)(wrapper)
+
+
+def _request_among(args: tuple[Any, ...], kwargs: dict[str, Any], view: Any) -> Any:
+    """Return the request, which is the first argument of a function and the second of a method."""
+    for candidate in (*reversed(args[:2]), kwargs.get("request")):
+        if compat.django_request(candidate) is not None:
+            return candidate
+    raise ImproperlyConfiguredOutbox(
+        f"@idempotent_request decorates {getattr(view, '__qualname__', 'a function')}, which was called"
+        " without a request. Put it on a view function, or on a method that takes the request and returns"
+        " the response, such as dispatch(), post() or create()."
+    )
+
+
+def _is_of_rest_framework(request: Any) -> bool:
+    """Return whether the decorator runs inside a view of REST framework, after its authentication."""
+    return not isinstance(request, HttpRequest) and "view" in getattr(request, "parser_context", ())
 
 
 def _is_async(view: Any) -> bool:
@@ -404,6 +352,16 @@ def _answer(
         with transaction.atomic(using=policy.using) if atomic else nullcontext():
             response: HttpResponseBase = call()
         return response
+    if not _is_of_rest_framework(request):
+        return _answer_once(request, call, policy)
+    response = _answer_once(request, lambda: compat.finalize(request, call()), policy)
+    compat.skip_finalizing(request, response)
+    return response
+
+
+def _answer_once(
+    request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy
+) -> HttpResponseBase:
     header = request.headers.get(HEADER)
     if header is None:
         return _problem(HTTPStatus.BAD_REQUEST, "missing", f"This request needs an {HEADER}.")
@@ -415,11 +373,26 @@ def _answer(
     reserved = reserve(
         policy.using, identity, request.method or "", lease=policy.lease, expires=policy.expires
     )
-    return _handle(reserved, call, policy) if isinstance(reserved, Reservation) else reserved
+    if not isinstance(reserved, Reservation):
+        return reserved
+    _reserved_in(request).add(policy.using)
+    try:
+        return _handle(reserved, call, policy)
+    finally:
+        _reserved_in(request).discard(policy.using)
+
+
+def _reserved_in(request: HttpRequest) -> set[str]:
+    """Return the databases in which a decorator that is running has reserved this request's key."""
+    aliases: set[str] = vars(compat.django_request(request)).setdefault(
+        "_outbox_reserved_in", set()
+    )
+    return aliases
 
 
 def _is_exempt(request: HttpRequest, policy: IdempotencyPolicy) -> bool:
-    if request.method not in policy.methods:
+    # One decorated view may call another, as partial_update() calls update(). The outer decorator covers both.
+    if request.method not in policy.methods or policy.using in _reserved_in(request):
         return True
     return HEADER not in request.headers and not policy.required
 
@@ -455,7 +428,7 @@ def _store(reservation: Reservation, response: HttpResponseBase, policy: Idempot
     if response.status_code >= 500:
         # Not stored, so the retry runs again: what it has done so far must not stay.
         transaction.set_rollback(True, using=policy.using)
-    if not can_be_stored(response) or connections[policy.using].needs_rollback:
+    if not can_be_stored(response) or transaction.get_rollback(using=policy.using):
         return False
     if not isinstance(response, HttpResponse):
         raise ResponseNotStorable(type(response).__name__)
@@ -467,6 +440,13 @@ def _store(reservation: Reservation, response: HttpResponseBase, policy: Idempot
 
 
 def _rendered(response: Any) -> HttpResponseBase:
+    __traceback_hide__ = True
+    if not isinstance(response, HttpResponseBase):
+        raise ImproperlyConfiguredOutbox(
+            f"The function under @idempotent_request returned {type(response).__name__}, not an"
+            " HttpResponse, so its changes were rolled back. Put the decorator on the view that returns the"
+            " response. With django-ninja, write @decorate_view(idempotent_request)."
+        )
     # A lazy response would be rendered after the transaction; what it is must be known inside.
     render = getattr(response, "render", None)
     rendered: HttpResponseBase = render() if callable(render) else response

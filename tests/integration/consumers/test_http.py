@@ -4,15 +4,15 @@ import gzip
 import threading
 from collections.abc import Iterator
 from datetime import timedelta
+from io import RawIOBase
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth import get_user_model
-from django.core.exceptions import RequestDataTooBig
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import DataError, connections
-from django.http import HttpResponse
+from django.http import HttpResponse, UnreadablePostError
 from django.test import AsyncClient, Client, RequestFactory, TestCase, override_settings
 from django.test.client import encode_multipart
 from django.views import View
@@ -111,8 +111,8 @@ def test_other_headers_are_kept_by_choice(database):
         ({"keep_headers": "X-Order-Id"}, "a list of names"),
         ({"methods": "POST"}, "a list of methods"),
         ({"methods": ["post"]}, "in capitals"),
-        ({"lease": timedelta(0)}, "longer than nothing"),
-        ({"expires": timedelta(seconds=-1)}, "longer than nothing"),
+        ({"lease": timedelta(0)}, "timedelta"),
+        ({"expires": timedelta(seconds=-1)}, "timedelta"),
     ],
 )
 def test_options_that_would_undo_the_promise_are_refused(options, why):
@@ -497,14 +497,20 @@ def test_credentials_tell_clients_apart_where_there_is_no_user(database):
 
 
 @pytest.mark.parametrize("how", ["Authorization", "scope"])
-def test_credentials_get_into_no_error_report(how, settings):
-    """Also where the request's body is refused or breaks off, which any client can bring about."""
-    settings.DATA_UPLOAD_MAX_MEMORY_SIZE = 1
+def test_credentials_get_into_no_error_report(how):
+    """Also where the request's body breaks off, which any client can bring about."""
+
+    class Broken(RawIOBase):
+        def read(self, size=-1):
+            raise ConnectionResetError
+
     options = {"scope": lambda request: request.headers["X-Api-Key"]} if how == "scope" else {}
     view = idempotent_request(**options)(lambda request: HttpResponse())
     headers = {"Idempotency-Key": KEY, "Authorization": "Bearer s3cr3t", "X-Api-Key": "s3cr3t"}
-    request = RequestFactory().post("/order", "{}", "application/json", headers=headers)
-    with pytest.raises(RequestDataTooBig) as refused:
+    request = RequestFactory().post(
+        "/order", "{}", "application/json", headers=headers, **{"wsgi.input": Broken()}
+    )
+    with pytest.raises(UnreadablePostError) as refused:
         view(request)
     assert "s3cr3t" not in reported(refused)
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.idempotency.http import MalformedKey, parse_key
+from django_outbox.idempotency.identity import MalformedKey, parse_key
 
 UUID_KEY = "8e03978e-40d5-43e8-bc93-6894a57f9324"
 

@@ -1,0 +1,99 @@
+"""Every use of a private API of Django, Django REST framework and django-ninja by ``@idempotent_request``.
+
+Each use has a canary in tests/integration/consumers/test_http_compat.py, which fails when a new release changes
+what this module relies on.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from shutil import copyfileobj
+from tempfile import SpooledTemporaryFile
+from typing import IO, Any
+
+from django.conf import settings
+from django.http import HttpRequest, UnreadablePostError
+
+
+def django_request(candidate: object) -> HttpRequest | None:
+    """Return the ``HttpRequest`` that the object is or that it wraps (REST framework), or else None."""
+    request = (
+        candidate if isinstance(candidate, HttpRequest) else getattr(candidate, "_request", None)
+    )
+    return request if isinstance(request, HttpRequest) else None
+
+
+def is_non_atomic(view: Callable[..., Any], alias: str) -> bool:
+    """Return whether ``non_atomic_requests`` has been applied to the view for this database."""
+    return alias in getattr(view, "_non_atomic_requests", ())
+
+
+def is_ninja_operation(view: Callable[..., Any]) -> bool:
+    """Return whether django-ninja has already registered the function, as ``@api.post()`` does."""
+    return hasattr(view, "_ninja_operation")
+
+
+def cached_body(request: HttpRequest) -> bytes | None:
+    """Return ``request.body`` if it has been read already, or else None."""
+    return getattr(request, "_body", None)
+
+
+def has_read_started(request: HttpRequest) -> bool:
+    """Return whether anything has read from the request's stream."""
+    return bool(getattr(request, "_read_started", False))
+
+
+def seekable_stream(request: Any) -> IO[bytes]:
+    """Return the unread part of the body as a seekable file. The caller must restore its position.
+
+    Django can only read a body ahead of the view into memory, and within ``DATA_UPLOAD_MAX_MEMORY_SIZE``. Under
+    ASGI the stream is a temporary file already. Under WSGI it is replaced by one, and stays marked as unread.
+    """
+    __traceback_hide__ = True
+    stream: IO[bytes] = request._stream
+    if getattr(stream, "seekable", bool)():
+        return stream
+    copy = SpooledTemporaryFile(  # noqa: SIM115 - closed with the request
+        max_size=max(settings.FILE_UPLOAD_MAX_MEMORY_SIZE, 1), dir=settings.FILE_UPLOAD_TEMP_DIR
+    )
+    close_copy, close_request = weakref.finalize(request, copy.close), request.close
+
+    def close() -> None:
+        close_copy()
+        close_request()
+
+    request.close = close
+    try:
+        copyfileobj(stream, copy)
+    except OSError as error:
+        raise UnreadablePostError(
+            *error.args
+        ) from None  # The cause's frames hold parts of the body.
+    if copy.tell() and "wsgi.input" in request.META:
+        request.META["wsgi.input"] = copy
+    copy.seek(0)
+    request._stream = copy
+    return copy
+
+
+def finalize(request: Any, response: Any) -> Any:
+    """Have the REST framework view that handles the request finalize the response now, so that it can be rendered."""
+    view = request.parser_context["view"]
+    return view.finalize_response(request, response, *view.args, **view.kwargs)
+
+
+def skip_finalizing(request: Any, finished: Any) -> None:
+    """Keep ``dispatch()`` of the REST framework view from passing this response to ``finalize_response()``.
+
+    An overridden method would otherwise run twice, or get a replayed response, which has no ``data``.
+    """
+    view = request.parser_context["view"]
+    finalize_response = view.finalize_response
+
+    def unless_finished(request: Any, response: Any, *args: Any, **kwargs: Any) -> Any:
+        if response is finished:
+            return response
+        return finalize_response(request, response, *args, **kwargs)
+
+    view.finalize_response = unless_finished

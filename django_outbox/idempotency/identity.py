@@ -1,0 +1,185 @@
+"""What identifies an idempotent HTTP request: its key, its scope and its content.
+
+The client chooses the key (draft-ietf-httpapi-idempotency-key-header). It is an RFC 9651 string in quotes, or bare,
+as Stripe's clients send it. Only digests leave this module. The stored rows do not contain the key, and without
+that random key a request's body cannot be guessed from them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from io import BytesIO
+from typing import IO, Any
+
+from django.core.exceptions import SuspiciousOperation
+from django.core.files import File
+from django.core.files.uploadhandler import MemoryFileUploadHandler, TemporaryFileUploadHandler
+from django.http import HttpRequest
+from django.http.multipartparser import MultiPartParser, MultiPartParserError
+from django.utils.datastructures import MultiValueDict
+
+from django_outbox.idempotency import compat
+
+_CHUNK = 64 * 1024
+#: Characters; Stripe's bound.
+MAX_KEY = 255
+_QUOTED = re.compile(r'"((?:[\x20-\x21\x23-\x5b\x5d-\x7e]|\\["\\])*)"', re.ASCII)
+_BARE = re.compile(r"[\x21\x23-\x2b\x2d-\x7e]+", re.ASCII)  # visible, no quote, no comma
+_ESCAPE = re.compile(r"\\(.)")
+
+
+class MalformedKey(ValueError):
+    """The header is no usable key. The text says why and holds nothing of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class RequestIdentity:
+    """Two digests: which request this claims to be, and what it asks for."""
+
+    key_digest: str
+    """Of scope, method, path and key: the same for every retry."""
+    fingerprint: str = field(repr=False)
+    """Of query, content type and body, under the key: differs when a key is used for another request."""
+
+
+def parse_key(header: str) -> str:
+    """The key in an ``Idempotency-Key`` header. Raises ``MalformedKey``."""
+    text = header.strip(" \t")
+    if quoted := _QUOTED.fullmatch(text):
+        key = _ESCAPE.sub(r"\1", quoted[1])
+    elif _BARE.fullmatch(text):
+        key = text
+    else:
+        raise MalformedKey("is neither a quoted string (RFC 9651) nor visible ASCII characters")
+    if not 1 <= len(key) <= MAX_KEY:
+        raise MalformedKey(f"must have 1 to {MAX_KEY} characters")
+    return key
+
+
+def identify(request: HttpRequest, key: str, scope: str) -> RequestIdentity:
+    """Digest a request of Django or of REST framework. The view can still read the body in any way it likes."""
+    __traceback_hide__ = True  # from error reports: the scope may be somebody's credentials
+    plain = compat.django_request(request) or request
+    parts = [scope, plain.method or "", plain.path, key]
+    fingerprint = hmac.new(key.encode(), digestmod=hashlib.sha256)
+    fingerprint.update(_packed([plain.META.get("QUERY_STRING", ""), plain.content_type or ""]))
+    for piece in _content(request, plain):
+        fingerprint.update(piece)
+    return RequestIdentity(hashlib.sha256(_packed(parts)).hexdigest(), fingerprint.hexdigest())
+
+
+def default_scope(request: HttpRequest) -> str:
+    """Who is asking: the user, else the credentials in ``Authorization``, else anybody.
+
+    Where clients renew tokens between retries without a Django session, pass a ``scope`` that says
+    whose token it is.
+    """
+    user = getattr(request, "user", None)
+    if user is not None and user.is_authenticated:
+        return f"user {user.pk}"
+    credentials = request.headers.get("Authorization", "")
+    return f"credentials {credentials}" if credentials else "anybody"
+
+
+def _packed(parts: list[str]) -> bytes:
+    return json.dumps(parts).encode()
+
+
+def _content(request: Any, plain: HttpRequest) -> Iterator[bytes]:
+    """Yield the bytes that stand for the body in the fingerprint, without consuming the body."""
+    __traceback_hide__ = True
+    body = compat.cached_body(plain)
+    is_consumed = body is None and compat.has_read_started(plain)
+    if is_consumed:
+        # Middleware or authentication has parsed the body, so the view gets only the result.
+        yield from _parsed(request.POST if request is plain else request.data, request.FILES)
+    stream = compat.seekable_stream(plain) if body is None else BytesIO(body)
+    if stream.closed:
+        return
+    start = stream.tell()
+    try:
+        if plain.content_type == "multipart/form-data" and not is_consumed:
+            yield from _multipart(plain, stream)
+        else:
+            yield from _chunks(stream)
+    finally:
+        stream.seek(start)
+
+
+def _multipart(request: HttpRequest, stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield the parts of a form, because a retry has another boundary between the same parts.
+
+    The form is parsed separately, so that the view's own parsers and upload handlers run once and see everything.
+    """
+    __traceback_hide__ = True
+    start = stream.tell()
+    handlers = [MemoryFileUploadHandler(), TemporaryFileUploadHandler()]
+    try:
+        fields, files = MultiPartParser(request.META, stream, handlers, request.encoding).parse()
+    except (MultiPartParserError, SuspiciousOperation, LookupError):
+        # The form is malformed or exceeds Django's limits. The view decides whether that is an error.
+        stream.seek(start)
+        boundary = (request.content_params or {}).get("boundary", "")
+        yield from _without(f"--{boundary}".encode(errors="replace"), _chunks(stream))
+        return
+    try:
+        yield from _parsed(fields, files)
+    finally:
+        for _name, uploads in _lists(files):
+            for upload in uploads:
+                upload.close()
+
+
+def _parsed(data: object, files: Mapping[str, Any]) -> Iterator[bytes]:
+    """Yield the fields and files of a parsed body. Each file keeps its position."""
+    __traceback_hide__ = True
+    if isinstance(data, MultiValueDict):
+        fields = [
+            (name, values)
+            for name, values in _lists(data)
+            if name not in files or not _are_files(values)
+        ]
+        yield json.dumps(fields, default=repr).encode()
+    else:
+        yield ascii(data).encode()
+    for name, uploads in _lists(files):
+        for file in uploads:
+            yield json.dumps([name, file.name, file.content_type, file.size]).encode()
+            # An upload handler may have sent the content elsewhere.
+            if file.seekable():
+                position = file.tell()
+                yield from file.chunks()
+                file.seek(position)
+
+
+def _are_files(values: list[Any]) -> bool:
+    return all(isinstance(value, File) for value in values)
+
+
+def _lists(values: Mapping[str, Any]) -> list[tuple[str, list[Any]]]:
+    if isinstance(values, MultiValueDict):
+        return sorted(values.lists())
+    return [(name, [values[name]]) for name in sorted(values)]
+
+
+def _chunks(stream: IO[bytes]) -> Iterator[bytes]:
+    return iter(partial(stream.read, _CHUNK), b"")
+
+
+def _without(delimiter: bytes, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the chunks with a fixed marker in place of the delimiter, which may span two chunks."""
+    __traceback_hide__ = True
+    rest = b""
+    for chunk in chunks:
+        *parts, last = (rest + chunk).split(delimiter)
+        for part in parts:
+            yield part + b"--"
+        yield last[: -len(delimiter)]
+        rest = last[-len(delimiter) :]
+    yield rest
