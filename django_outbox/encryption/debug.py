@@ -35,11 +35,25 @@ from django_outbox.encryption.masking import MASK
 #: A text in a statement. In MySQL's a backslash may stand before a quotation mark.
 _LITERAL = re.compile(r"'(?:[^']|'')*'")
 _LITERAL_OF_MYSQL = re.compile(r"'(?:[^'\\]|\\.|'')*'", re.DOTALL)
-_NUMBER = re.compile(r"(?<![\w\"`.])\d+(?:\.\d+)?\b")
+#: A number in a statement. The group matches those that belong to its structure and are no values.
+_NUMBER = re.compile(
+    r"(\b(?:LIMIT|OFFSET) \d+|\b(?:ORDER|GROUP) BY \d+(?: ASC| DESC)?(?:, \d+(?: ASC| DESC)?)*"
+    r"|\bSELECT 1 AS|\b(?:varchar|char|numeric|decimal|datetime|time|binary)\(\d+(?:, ?\d+)?\))"
+    r"|(?<![\w\"`.])\d+(?:\.\d+)?\b"
+)
 #: Sections of PostgreSQL's errors: where in the statement, which row, within what.
 _SECTION = re.compile(r"^(LINE \d+|DETAIL|CONTEXT|QUERY|STATEMENT|HINT): ?", re.MULTILINE)
 #: Everything that is quoted, from the first mark to the last: what is quoted may hold such marks.
-_QUOTED = re.compile(r"['\"](?:.*['\"]|.*)", re.DOTALL)
+#: The apostrophe of "doesn't" or "Can't" is no quotation mark.
+_QUOTE = r"""(?:"|(?<!n)'|'(?!t\b))"""
+_QUOTED = re.compile(rf"{_QUOTE}(?:.*{_QUOTE}|.*)", re.DOTALL)
+#: PostgreSQL's errors that quote only names: classes of SQLSTATE (connection, transaction state, login,
+#: dependencies, deadlock, resources, locks, shutdown, I/O), and codes for permissions and duplicate objects.
+_STATES_WITHOUT_VALUES = ("08", "25", "28", "2B", "40", "53", "55", "57", "58", "42501", "42P07")
+#: The same for MySQL: access denied, unknown database or table, missing key or default, lost connection.
+_CODES_WITHOUT_VALUES = frozenset(
+    {1044, 1045, 1049, 1051, 1091, 1142, 1143, 1146, 1364, 1553, 2002, 2003, 2005, 2006, 2013}
+)
 _MASKS = re.compile(rf"{MASK}(?:[^\w'\"]*{MASK})+")
 #: What databases say between two names that they quote.
 _BETWEEN_NAMES = frozenset(
@@ -75,7 +89,25 @@ def _execute_with_masked_errors(
 
 def _is_personal(sql: str) -> bool:
     lowered = sql.lower()
-    return any(table in lowered for table in _personal_tables())
+    # Partitions and history tables are named after their table, so a longer name counts too.
+    return any(
+        name == table or name not in _other_names()
+        for table in _personal_tables()
+        if table in lowered
+        for name in _names_containing(table, lowered)
+    )
+
+
+def _names_containing(table: str, sql: str) -> list[str]:
+    return re.findall(rf"(?<!\w)\w*{re.escape(table)}\w*", sql)
+
+
+@cache
+def _other_names() -> frozenset[str]:
+    """Return the names of all tables and columns: ``customer_id`` does not name the table ``customer``."""
+    options = [model._meta for model in apps.get_models(include_auto_created=True)]
+    columns = (field.column for each in options for field in each.local_concrete_fields)
+    return frozenset(str(name).lower() for name in (*columns, *(o.db_table for o in options)))
 
 
 @cache
@@ -98,10 +130,11 @@ def _mask_error(error: BaseException | None, names: set[str]) -> None:
 
     ``names``: the words of the statement, in lower case.
     """
+    quotes_values = _may_quote_values(error)
     while error is not None:
         is_integrity = any(kind.__name__ == "IntegrityError" for kind in type(error).__mro__)
         error.args = tuple(
-            _masked_text(message, names, is_integrity=is_integrity)
+            _masked_text(message, names, is_integrity=is_integrity, quotes_values=quotes_values)
             if isinstance(message, str)
             else message
             for message in error.args
@@ -109,16 +142,26 @@ def _mask_error(error: BaseException | None, names: set[str]) -> None:
         error = error.__cause__
 
 
-def _masked_text(text: str, names: set[str], *, is_integrity: bool) -> str:
+def _may_quote_values(error: BaseException | None) -> bool:
+    """Return False if the code of the driver's error is known to come with names only."""
+    cause = error and error.__cause__
+    state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+    code = cause.args[0] if cause and cause.args else None
+    if isinstance(code, int):
+        return code not in _CODES_WITHOUT_VALUES
+    return not str(state).startswith(_STATES_WITHOUT_VALUES)
+
+
+def _masked_text(text: str, names: set[str], *, is_integrity: bool, quotes_values: bool) -> str:
     """The text of a database's error. Of what it quotes, only words of the statement itself stay."""
     message, *sections = _SECTION.split(text)
     if is_integrity:
         # These quote names alone, but for the row's own values in MySQL's "Duplicate entry".
         message = re.sub(r"entry '.*' for key", f"entry '{MASK}' for key", message, flags=re.DOTALL)
-    else:
+    elif quotes_values:
         message = _QUOTED.sub(lambda quoted: _masked_words(quoted[0], names), message)
     for name, section in zip(sections[::2], sections[1::2], strict=True):
-        if name == "HINT":
+        if name == "HINT" or (name == "DETAIL" and not quotes_values):
             message += f"{name}: {section}"
         elif name == "DETAIL" and is_integrity:
             message += f"{name}: " + re.sub(
@@ -148,7 +191,9 @@ def _mask_statement(record: logging.LogRecord) -> bool:
     is_personal = sql == "None" or _is_personal(sql)
     if isinstance(record.args, tuple) and len(record.args) == 4 and is_personal:
         duration, _, params, alias = record.args
-        sql = _NUMBER.sub(MASK, _mask_literals(sql, connections[str(alias)]))
+        sql = _NUMBER.sub(
+            lambda found: found[1] or MASK, _mask_literals(sql, connections[str(alias)])
+        )
         given = params and MASK
         record.args = (duration, sql, given, alias)
         record.sql, record.params = sql, given

@@ -170,6 +170,51 @@ def test_what_a_database_says_of_a_row_or_a_value_is_masked(database: Any):
     assert SECRET not in str(value)
 
 
+def execute(sql: str, *params: Any) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT 1 FROM encryptionapp_customer, no_such_table",
+        "SELECT no_such_column FROM encryptionapp_customer",
+        "INSERT INTO encryptionapp_customer (id) SELECT no_such_function(1)",
+        "ALTER TABLE encryptionapp_customer DROP CONSTRAINT no_such_constraint",
+    ],
+)
+def test_an_error_that_quotes_no_value_is_not_changed(database: Any, sql: str, monkeypatch: Any):
+    masked, _ = failure(execute, sql)
+    monkeypatch.setattr(connection, "execute_wrappers", [])
+    original, _ = failure(execute, sql)
+    assert str(masked).partition("\n")[0] == str(original).partition("\n")[0]
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("value", [f"don't {SECRET}", f"{SECRET} can't", f"n' t {SECRET}"])
+def test_an_apostrophe_in_a_value_does_not_end_its_mask(database: Any, value: str):
+    error, _ = failure(execute, "SELECT 1 FROM encryptionapp_customer WHERE id = %s", value)
+    assert SECRET not in str(error)
+
+
+def test_the_log_of_a_statement_keeps_its_structure(database: Any, caplog: Any, monkeypatch: Any):
+    caplog.set_level(logging.DEBUG, "django.db.backends")
+    monkeypatch.setattr(connection, "force_debug_cursor", True)
+    list(Customer.objects.filter(pk=98765).values("pk").order_by("pk")[7:12])
+    statement = caplog.records[-1].sql
+    assert "LIMIT 5 OFFSET 7" in statement
+    assert statement.count(MASK) == 1
+
+
+def test_a_longer_name_is_personal_unless_it_is_another_table_or_column(monkeypatch: Any):
+    monkeypatch.setattr(debug, "_personal_tables", lambda: {"user"})
+    assert not debug._is_personal("SELECT user_id FROM auth_user_groups")
+    assert debug._is_personal('SELECT user_id FROM "user"')
+    assert debug._is_personal("SELECT 1 FROM user_p2026")
+
+
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_errors_of_other_tables_stay_as_they_are(database: Any):
     with pytest.raises(DatabaseError, match=r"LINE 1: .*'clear'"), connection.cursor() as cursor:
