@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any, ClassVar, NamedTuple
 from uuid import UUID
 
-from django.core.management.base import BaseCommand, CommandError, OutputWrapper
+from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError
 from django.db.models import Q
@@ -22,6 +22,7 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
 from django_outbox.logs import messages_in_words
+from django_outbox.management.output import OutboxCommand
 from django_outbox.models import Status
 from django_outbox.operations.changes import Action, Changed, Progress
 from django_outbox.operations.search import Search
@@ -230,7 +231,7 @@ class MessageGroup(NamedTuple):
     """The first line of the last error, or its beginning."""
 
 
-class ActionCommand(BaseCommand):
+class ActionCommand(OutboxCommand):
     """Applies an action to the selected messages in chunks, or previews it."""
 
     action: ClassVar[Action]

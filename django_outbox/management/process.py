@@ -8,12 +8,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
+
+from django_outbox.management.output import OutboxCommand
 
 _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 
 
-class ProcessCommand(BaseCommand):
+class ProcessCommand(OutboxCommand):
     """A command that runs until it is stopped, and starts while its database is down."""
 
     def get_check_kwargs(self, options: dict[str, Any]) -> Any:

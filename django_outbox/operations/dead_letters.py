@@ -23,6 +23,7 @@ from django_outbox.logs import messages_in_words
 from django_outbox.messages import Message, json_fault
 from django_outbox.operations.selection import Selection
 from django_outbox.publishers.registry import configured_brokers
+from django_outbox.text import printable
 
 logger = logging.getLogger("django_outbox.operations.dead_letters")
 
@@ -142,7 +143,7 @@ def shortfall(queue: str, visit: Visit) -> str:
             f"Ended early in {queue!r}: {visit.interruption}. Nothing is lost; what was done last may be here"
             " as well. Run this again."
         )
-    return "\n".join(
+    return " ".join(
         f"{messages_in_words(number)} could not be put back and stay in {queue!r}: {reason}."
         for reason, number in visit.refused.items()
     )
@@ -176,4 +177,4 @@ def content(letter: DeadLetter, show: Callable[[Message], str] = _masked) -> str
     except (MalformedMessage, ValueError, RecursionError) as error:
         why = str(error) if isinstance(error, MalformedMessage) else f"body {json_fault(error)}"
         size = f"{len(letter.body):,} bytes"
-        return f"{size}, not shown: nobody knows what is personal in them, as this is no event ({why})."
+        return f"{size}, not shown: nobody knows what is personal in them, as this is no event ({printable(why)})."

@@ -6,10 +6,11 @@ import json
 from argparse import ArgumentParser, ArgumentTypeError
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_outbox.idempotency.calls import idempotency_key, resolve, unresolved_calls
 from django_outbox.management.arguments import add_message_ids, database_errors_in_words
+from django_outbox.management.output import OutboxCommand
 from django_outbox.models import ExternalCallQuerySet
 from django_outbox.times import shown
 
@@ -17,7 +18,7 @@ from django_outbox.times import shown
 _LISTED = 100
 
 
-class Command(BaseCommand):
+class Command(OutboxCommand):
     """Lists them, or says of the chosen ones whether they took effect."""
 
     help = (

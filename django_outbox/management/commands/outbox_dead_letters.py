@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_outbox.consumers.dead_letters import DeadLetter, DeadLetterStore, Decision
 from django_outbox.exceptions import DeadLettersUnavailable
@@ -21,6 +21,7 @@ from django_outbox.management.arguments import (
     outbox_errors_in_words,
     shared_selection,
 )
+from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.operations.dead_letters import (
     FoundLetters,
     change,
@@ -37,7 +38,7 @@ _NAMED: Final = 3
 _DONE: Final = {Decision.REQUEUE: "Requeued", Decision.DISCARD: "Discarded"}
 
 
-class Command(BaseCommand):
+class Command(OutboxCommand):
     """Lists letters, shows those that are named, or requeues or discards what the filters choose."""
 
     help = (
@@ -98,7 +99,7 @@ class Command(BaseCommand):
         if not self._has_written and not failed:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
         if failed:
-            raise CommandError("\n".join(failed))
+            raise CommandError(lines(failed))
 
     def _visit(
         self, store: DeadLetterStore, queue: str, selection: Selection, options: dict[str, Any]
@@ -126,9 +127,9 @@ class Command(BaseCommand):
             return str(error)
         if is_shown:
             for letter in found.letters:
-                self._write("\n".join(_page(queue, letter)))
+                self._write(lines(_page(queue, letter)))
         elif found.letters:
-            self._write("\n".join(_list(found, sys.maxsize if verbosity > 1 else _NAMED)))
+            self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED)))
         return shortfall(queue, found.visit)
 
     def _write(self, text: str) -> None:
@@ -179,7 +180,7 @@ def _page(queue: str, letter: DeadLetter) -> Iterator[str]:
     yield f"  in        {queue}"
     yield f"  given up  {_age(letter)}" + (f", by {letter.queue}" if letter.queue else "")
     yield f"  because   {letter.reason}"
-    yield content(letter)
+    yield from content(letter).split("\n")
 
 
 def _age(letter: DeadLetter) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.utils.module_loading import import_string
 
 from django_outbox.databases import outbox_alias
@@ -15,10 +15,11 @@ from django_outbox.management.arguments import (
     database_errors_in_words,
     outbox_errors_in_words,
 )
+from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.import_rows import import_rows
 
 
-class Command(BaseCommand):
+class Command(OutboxCommand):
     """Rows become events and are deleted, in the same transaction."""
 
     help = (

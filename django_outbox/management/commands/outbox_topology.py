@@ -5,10 +5,11 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.operations.topics import all_bindings, dead_ends
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, State
 from django_outbox.publishers.registry import configured_brokers
@@ -26,7 +27,7 @@ _WORDS = {
 _NO_EVENT_TYPES = "No event type is registered: what this project sends was not compared."
 
 
-class Command(BaseCommand):
+class Command(OutboxCommand):
     """Declare, compare, report. Exits with an error where something contradicts the settings."""
 
     help = (
@@ -74,7 +75,7 @@ class Command(BaseCommand):
         bindings = all_bindings(ask_brokers=True)
         found = list(dead_ends(bindings))
         for each in found:
-            self.stdout.write("\n  ".join(filter(None, (each.text, each.hint))))
+            self.stdout.write(lines([each.text, f"  {each.hint}"] if each.hint else [each.text]))
         if not found:
             self.stdout.write("Everything leads somewhere.")
         if not all_event_types():
