@@ -7,6 +7,7 @@ from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from django.contrib import admin
+from django.contrib.admin.helpers import ActionForm
 from django.contrib.admin.views.main import ORDER_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
 from django.db import router
@@ -42,10 +43,19 @@ class IndexedList(ChangeList):
         return super().get_ordering(request, queryset)
 
 
+class ThemedActionForm(ActionForm):
+    """Django's action form, with the attribute that Unfold needs to show its submit button."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.fields["action"].widget.attrs |= {"x-model": "action", "class": "outbox-action"}
+
+
 class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
     """A read-only admin. It requires Django's ``view`` permission and no other."""
 
     sortable_by = ()  # no other order has an index
+    action_form = ThemedActionForm
     paginator = CappedPaginator
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER  # facets count the table

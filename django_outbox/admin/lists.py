@@ -230,6 +230,12 @@ class MessageList(ChangeList):
         self.result_list = with_state(cast("OutboxMessageQuerySet", page))
 
     @property
+    def this_page(self) -> dict[str, Any]:
+        """Return what the action bar reads of a list, as if the list had only the current page."""
+        rows = self.result_list
+        return {"model_admin": self.model_admin, "result_list": rows, "result_count": len(rows)}
+
+    @property
     def filters(self) -> str:
         """The query string that selects this list."""
         return query_string(self.selection)

@@ -73,7 +73,7 @@ def test_selected_messages_are_chosen_by_their_boxes(sit_down: Any):
     page = somebody.visit(f"{LIST}?state=dead")
     page.locator(f'input[name="_selected_action"][value="{first.pk}"]').check()
     page.locator("select[name=action]").select_option("requeue_selected")
-    page.get_by_role("button", name="Go", exact=True).click()
+    page.locator("button[name=index]").click()
     confirm(page, "Requeue")
     expect(page.get_by_text("1 message requeued.")).to_be_visible()
     second.refresh_from_db()
