@@ -20,16 +20,11 @@ from typing import Any, Final
 import pika
 from pika import exceptions, frame, spec
 from pika.adapters.select_connection import IOLoop
-from pika.adapters.utils.nbio_interface import (
-    AbstractIOReference,
-    AbstractStreamProtocol,
-    AbstractStreamTransport,
-)
-from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
 from django_outbox.logs import class_name, where_raised
 from django_outbox.publishers.base import Outcome
-from django_outbox.rabbitmq.frames import DeliveryReader, RawDelivery
+from django_outbox.rabbitmq import compat
+from django_outbox.rabbitmq.frames import RawDelivery
 from django_outbox.rabbitmq.options import ConnectionOptions, host_and_port
 
 logger = logging.getLogger("django_outbox.brokers.rabbitmq")
@@ -84,7 +79,7 @@ class Connection:
         self.pika: Any = None
         """The ``pika.SelectConnection`` to the address that is tried or in use."""
         self._timeout = options.connect_timeout
-        self._io = _IOServices(self.loop, on_delivery)
+        self._io = compat.IOServices(self.loop, on_delivery)
         self._lock = threading.Lock()  # guards the calls and the close reason
         self._calls: deque[Callable[[], object]] = deque()
         self._was_opened = False
@@ -248,120 +243,12 @@ class Connection:
         self.loop.call_later(CLOSE_TIMEOUT, lambda: self.cut(CLOSED_HERE))
         # pika's own goodbye cancels every consumer first. With a single active consumer RabbitMQ then serves
         # the next one, past what this one was given and returns only with the connection's end.
-        self.pika.callbacks.add(0, spec.Connection.CloseOk, lambda *_: self.cut(CLOSED_HERE))
+        compat.on_close_ok(self.pika, lambda: self.cut(CLOSED_HERE))
         self.write(_GOODBYE)
 
 
 def _address(connection: Any) -> str:
     return host_and_port(connection.params.host, connection.params.port)
-
-
-# The socket's stream, between pika's connection and pika's transport (plain or TLS). pika makes a system call
-# for every frame, three for a small message, and gives up the connection over a header that it does not
-# understand: docs/decisions/rabbitmq.md.
-
-#: pika's transport copies the rest of a piece after each partial send: pieces must stay small.
-_PIECE_BYTES: Final = 64 * 1024
-
-
-class _IOServices(SelectorIOServicesAdapter):
-    """pika's I/O services, with a ``_Stream`` in each connection."""
-
-    def __init__(self, loop: IOLoop, on_delivery: Callable[[RawDelivery], object] | None) -> None:
-        super().__init__(loop)
-        self.stream: _Stream | None = None
-        """The newest one."""
-        self._on_delivery = on_delivery
-
-    def create_streaming_connection(
-        self,
-        protocol_factory: Callable[[], AbstractStreamProtocol],
-        sock: socket.socket,
-        on_done: Callable[[Any], None],
-        ssl_context: ssl.SSLContext | None = None,
-        server_hostname: str | None = None,
-    ) -> AbstractIOReference:
-        """As pika's own. On success ``on_done`` gets (transport, protocol)."""
-
-        def make_stream() -> _Stream:
-            reader = DeliveryReader(self._on_delivery) if self._on_delivery else None
-            self.stream = _Stream(protocol_factory(), reader, self)
-            return self.stream
-
-        def done(result: Any) -> None:
-            on_done((result[0], result[1].protocol) if isinstance(result, tuple) else result)
-
-        return super().create_streaming_connection(
-            make_stream, sock, done, ssl_context, server_hostname
-        )
-
-
-class _Stream(AbstractStreamProtocol, AbstractStreamTransport):
-    """A transport to pika's connection, and a protocol to pika's transport.
-
-    What is written in one turn of the loop goes out together; deliveries are taken out of what is received.
-    """
-
-    def __init__(
-        self, protocol: AbstractStreamProtocol, reader: DeliveryReader | None, io: _IOServices
-    ) -> None:
-        self.protocol = protocol
-        self._reader = reader
-        self._io = io
-        self._transport: AbstractStreamTransport | None = None
-        self._gathered: list[bytes] = []
-        self._size = 0
-        self._cut: ConnectionAbortedError | None = None
-
-    def connection_made(self, transport: AbstractStreamTransport) -> None:
-        self._transport = transport
-        self.protocol.connection_made(self)
-
-    def data_received(self, data: bytes) -> None:
-        self.protocol.data_received(self._reader(data) if self._reader else data)
-
-    def eof_received(self) -> bool | None:
-        keep: bool | None = self.protocol.eof_received()
-        return keep
-
-    def connection_lost(self, error: BaseException | None) -> None:
-        self._transport = None
-        # pika takes None for an end of its own making, and asserts that it knows the reason.
-        self.protocol.connection_lost(error or self._cut)
-
-    def write(self, data: bytes) -> None:
-        if not self._gathered:
-            self._io.call_later(0, self._flush)
-        self._gathered.append(data)
-        self._size += len(data)
-        if self._size >= _PIECE_BYTES:
-            self._flush()
-
-    def _flush(self) -> None:
-        if self._gathered:
-            piece = b"".join(self._gathered)
-            self._gathered.clear()
-            self._size = 0
-            if self._transport:
-                self._transport.write(piece)
-
-    def get_write_buffer_size(self) -> int:
-        waiting: int = self._transport.get_write_buffer_size() if self._transport else 0
-        return self._size + waiting
-
-    def get_protocol(self) -> AbstractStreamProtocol:
-        return self.protocol
-
-    def cut(self) -> None:
-        """Abort for a reason of this process; pika is told as of any lost connection."""
-        self._cut = ConnectionAbortedError("cut by this process")
-        self.abort()
-
-    def abort(self) -> None:
-        self._gathered.clear()
-        self._size = 0
-        if self._transport:
-            self._transport.abort()
 
 
 # What pika's errors mean, in words for people. No text here holds a password or a payload value.
@@ -384,11 +271,8 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
     """The error and what is wrapped in it, innermost first: that is what people can act on."""
     if error is None:
         return
-    # The connection workflow keeps its causes in attributes, pika's other errors in their arguments.
-    tried = getattr(error, "exceptions", ())
-    for wrapped in (getattr(error, "exception", None), *reversed(tried), *error.args):
-        if isinstance(wrapped, BaseException):
-            yield from _causes(wrapped)
+    for wrapped in compat.wrapped_errors(error):
+        yield from _causes(wrapped)
     yield error
 
 
@@ -420,8 +304,7 @@ def _meaning(error: BaseException) -> str:
             return f"{type(error).__name__}: {error.strerror or 'the connection broke'}"
         case exceptions.StreamLostError():
             return "the connection was lost"
-    # What pika's connector raises is no AMQPError, and its time-outs have no class in common.
-    if "Timeout" in type(error).__name__:
+    if compat.is_connect_timeout(error):
         return "no answer in time"
     if type(error).__name__ == "FrameTooLargeError":  # since pika 1.5: it read text as a size
         return "what answers there does not speak AMQP 0-9-1"

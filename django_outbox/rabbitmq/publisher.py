@@ -36,6 +36,7 @@ from django_outbox.conf import (
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
+from django_outbox.rabbitmq.compat import bytes_received
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.frames import Outgoing, encoded_properties, publish_frames, utf8
 from django_outbox.rabbitmq.options import (
@@ -524,10 +525,10 @@ class ConfirmingConnection(Connection):
         probe = PendingConfirms((), 0)
         self._batches[probe] = None
         self._probe(probe)
-        received, waiting = self.pika.bytes_received, batch.waiting
+        received, waiting = bytes_received(self.pika), batch.waiting
 
         def time_out() -> None:
-            if self.pika.bytes_received == received:
+            if bytes_received(self.pika) == received:
                 self.cut(_NO_ANSWER)
                 return
             # Confirms that still come in, or a broker that is busy, are no fault of the messages.

@@ -1,0 +1,66 @@
+"""Canaries for django_outbox/rabbitmq/compat.py. A failure means that pika changed an undocumented part."""
+
+import inspect
+import socket
+
+import pika
+from pika import frame, spec
+from pika.adapters.select_connection import IOLoop
+from pika.adapters.utils import connection_workflow as workflow
+from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
+
+from django_outbox.rabbitmq import compat
+
+
+def changed(what):
+    return f"pika {pika.__version__} changed {what}: update django_outbox/rabbitmq/compat.py"
+
+
+def test_our_stream_has_the_methods_that_pika_expects():
+    assert not inspect.isabstract(compat._Stream), changed("its stream interfaces")
+    ours, theirs = (
+        list(inspect.signature(cls.create_streaming_connection).parameters)
+        for cls in (compat.IOServices, SelectorIOServicesAdapter)
+    )
+    assert ours == theirs, changed("create_streaming_connection()")
+
+
+def test_a_connection_uses_our_stream_counts_bytes_and_reports_close_ok():
+    close_ok = frame.Method(0, spec.Connection.CloseOk()).marshal()
+    loop, seen, accepted = IOLoop(), [], []
+    io = compat.IOServices(loop, None)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        connection = pika.SelectConnection(
+            pika.ConnectionParameters(*server.getsockname()),
+            on_open_error_callback=lambda *_: loop.stop(),
+            custom_ioloop=io,
+        )
+
+        def answer(*_):
+            accepted.append(server.accept()[0])
+            accepted[0].sendall(close_ok)
+
+        loop.add_handler(server.fileno(), answer, loop.READ)
+        compat.on_close_ok(connection, lambda: (seen.append(True), loop.stop()))
+        loop.call_later(30, loop.stop)
+        loop.start()
+        assert io.stream, changed("how custom_ioloop creates streams")
+        assert seen, changed("Connection.callbacks")
+        assert compat.bytes_received(connection) == len(close_ok), changed("bytes_received")
+        io.stream.cut()
+        loop.start()
+        accepted[0].close()
+        loop.close()
+
+
+def test_connection_errors_keep_their_causes():
+    cause = ConnectionRefusedError()
+    phase = workflow.AMQPConnectorSocketConnectError(cause)
+    assert cause in compat.wrapped_errors(phase), changed("AMQPConnectorPhaseErrorBase")
+    failed = workflow.AMQPConnectionWorkflowFailed([phase])
+    assert phase in compat.wrapped_errors(failed), changed("AMQPConnectionWorkflowFailed")
+
+
+def test_a_timeout_of_the_connector_is_recognised():
+    timeout = workflow.AMQPConnectorStackTimeout()
+    assert compat.is_connect_timeout(timeout), changed("the names of its timeouts")
