@@ -1,7 +1,7 @@
 """Observers, which trace and time messages.
 
-An observer is called at three places: where a message is made, where a round is handed to a publisher,
-and where a consumer takes messages. What it raises is logged, and the message passes all the same.
+An observer is called when a message is created, published or consumed, and when a Celery task call bypasses
+the outbox. If an observer raises an exception, the exception is logged and the message is not affected.
 """
 
 from __future__ import annotations
@@ -71,6 +71,9 @@ class Observer:
         """Around one transaction of a consumer, its commit included."""
         return nullcontext()
 
+    def task_bypassed(self, task: str, reason: str) -> None:
+        """Note that Celery sends a call of this task to the broker without the outbox."""
+
 
 _observers: tuple[Observer, ...] = ()
 _UNOBSERVED = nullcontext()
@@ -110,6 +113,15 @@ def carried_headers(
         except Exception as error:
             _log(observer, error)
     return headers
+
+
+def task_bypassed(task: str, reason: str) -> None:
+    """Tell all observers that a Celery task call bypasses the outbox."""
+    for observer in _observers:
+        try:
+            observer.task_bypassed(task, reason)
+        except Exception as error:
+            _log(observer, error)
 
 
 def publishing(round_: Publishing) -> AbstractContextManager[object]:

@@ -10,16 +10,20 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from celery import Celery
+from celery import Celery, current_app
 from celery.app.amqp import AMQP
-from celery.contrib.django.task import DjangoTask
+from celery.signals import worker_process_init
 from django.apps import apps
+from django.core import checks
 from kombu import Exchange, Queue
 from kombu.utils.imports import symbol_by_name
 from kombu.utils.objects import cached_property
 
+from django_outbox.celery import compat
+from django_outbox.celery.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.conf import add_route
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.installation import check_app_is_installed
 from django_outbox.policies import PublisherConfig
 from django_outbox.routing import CELERY_TASKS, Kind, Route
 
@@ -39,11 +43,16 @@ class OutboxCelery(Celery):
 
 
 def send_through_outbox(app: Celery) -> None:
-    """Have every call of a task inside ``atomic()`` commit with the transaction: no call site changes.
+    """Make the app's task calls commit or roll back with the transaction around them.
 
-    Call it in the module of the app, before its tasks are defined. Each call is a row, which a relay sends
-    as Celery would have. What becomes of calls outside of a transaction, and of the tasks that are left out,
-    ``OUTBOX["CELERY"]`` says. Raises ``ImproperlyConfiguredOutbox`` for a second app: relays send to one.
+    Each call is stored as a row, which a relay sends as Celery would have. ``OUTBOX["CELERY"]`` decides what
+    happens to calls outside a transaction, and which tasks are excluded.
+
+    Args:
+        app: The project's Celery app. Call this function in the module that creates it.
+
+    Raises:
+        ImproperlyConfiguredOutbox: Another app already uses the outbox. Relays send to one app only.
     """
     caller = _caller(app)
     for known, (path, line) in _installed.items():
@@ -59,8 +68,9 @@ def send_through_outbox(app: Celery) -> None:
     anything.amqp_cls = _through_outbox(symbol_by_name(anything.amqp_cls))
     if anything.task_cls in _STOCK_TASKS:
         anything.task_cls = OutboxTask
-    for made in ("amqp", "Task"):
-        app.__dict__.pop(made, None)
+    compat.forget_cached_classes(app)
+    compat.for_every_task(app, adapt)
+    checks.register(_check_app_is_installed, "django_outbox")
     add_route(
         Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
         PublisherConfig("django_outbox.celery.call_publisher.CallPublisher", {"APP": app}),
@@ -80,6 +90,7 @@ class _SendsThroughOutbox:
     """For ``app.amqp``, which every call of a task passes."""
 
     app: Any
+    sends_through_outbox = True
 
     @cached_property
     def send_task_message(self) -> Any:
@@ -108,23 +119,16 @@ def _send_task_message(app: Any, send: Any, *args: Any, **options: Any) -> Any:
     return send_task_message(app, send, *args, **options)
 
 
-class OutboxTask(DjangoTask):  # type: ignore[type-arg] # generic in the stubs only
-    """The base of an app's tasks. A base of your own inherits from it, or ``delay_on_commit`` waits for the commit."""
+@worker_process_init.connect
+def _adapt_copied_app(**kwargs: Any) -> None:
+    """Adapt the tasks of a spawned pool process, whose app is a copy with a new task registry."""
+    if uses_outbox(current_app):
+        compat.for_every_task(current_app, adapt)
 
-    abstract = True
 
-    def delay_on_commit(self, *args: Any, **kwargs: Any) -> Any:
-        """``delay``, in the transaction: the row commits with it."""
-        return self.apply_async_on_commit(args, kwargs)
-
-    def apply_async_on_commit(self, *args: Any, **kwargs: Any) -> Any:
-        """``apply_async``, in the transaction: the row commits with it."""
-        from django_outbox.celery.calls import becomes_row
-
-        app: Any = self.app
-        if not app.conf.task_always_eager and becomes_row(app, str(self.name)):
-            return self.apply_async(*args, **kwargs)
-        return super().apply_async_on_commit(*args, **kwargs)
+def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
+    """Report a missing entry in ``INSTALLED_APPS``, without which our other checks do not run."""
+    return check_app_is_installed("The Celery app sends its task calls through the outbox")
 
 
 def use_topology_queues(app: Celery, *, default: str = "") -> None:

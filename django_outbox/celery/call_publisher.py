@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -10,28 +11,40 @@ from datetime import UTC, datetime
 from functools import partial
 from time import monotonic
 from typing import Any, Final
+from uuid import UUID
 
-from kombu import Queue
+from kombu.transport.native_delayed_delivery import (
+    CELERY_DELAYED_DELIVERY_EXCHANGE,
+    MAX_LEVEL,
+    level_name,
+)
 
 from django_outbox.amqp import bucket_of
+from django_outbox.celery import declarations
 from django_outbox.celery.calls import StoredCall, stored_call
+from django_outbox.celery.declarations import Entity
 from django_outbox.celery.publisher import (
     CeleryOptions,
     TaskCall,
     TaskPublisher,
     TaskRoute,
-    speaks_amqp,
 )
 from django_outbox.conf import Problem, seconds
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT
 
+logger = logging.getLogger("django_outbox.contrib.celery")
+
 #: What Celery puts before a routing key so that RabbitMQ delays the message, a bit for each of 28 queues.
-_DELAY: Final = re.compile(r"^(?:[01]\.){28}")
-_DELAYED_EXCHANGE: Final = "celery_delayed_27"
-_DELIVERY_EXCHANGE: Final = "celery_delayed_delivery"
+_DELAY: Final = re.compile(rf"^(?:[01]\.){{{MAX_LEVEL + 1}}}")
+_DELAYED_EXCHANGE: Final = level_name(MAX_LEVEL)
+#: The cause in the receipt of a call that waits for the declaration of its own queue.
+_UNDECLARED: Final = "undeclared"
+#: How many declarations are remembered. Forgetting one only repeats it.
+_MAX_REMEMBERED: Final = 10_000
 #: Seconds for what kombu does beside the sending, each step of it and all together.
 _TIMEOUT: Final = 4
 
@@ -43,6 +56,9 @@ class CallPublisher(TaskPublisher):
         timeout = seconds(options.get("CONFIRM_TIMEOUT", DEFAULT_CONFIRM_TIMEOUT))
         super().__init__(alias, CeleryOptions({}, app=options["APP"], confirm_timeout=timeout))
         self._declared: set[str] = set()
+        """The values of ``StoredCall.declare`` that RabbitMQ has answered."""
+        self._redeclared: set[UUID] = set()
+        """The calls whose queues were declared after the call was returned. This is done once per call."""
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
@@ -50,24 +66,29 @@ class CallPublisher(TaskPublisher):
         return []
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send one round. A queue that is missing is made, as Celery does it, and its calls are sent after that."""
+        """Send the calls, and declare their queues as Celery does.
+
+        A call whose queue has to be declared is reported as not sent, so the relay sends it in its next
+        batch. Declaring therefore only uses the time that sending has left of the lease.
+        """
         ends = monotonic() + self.longest_publish.total_seconds()
         receipts = super().publish(messages)
         if self._app is not None and self._app.conf.task_send_sent_event:
             sent = {each.message_id for each in receipts if each.outcome is Outcome.CONFIRMED}
             calls = [stored_call(message) for message in messages if message.id in sent]
             _run_with_timeout(partial(_send_task_sent_events, self._app, calls), ends - monotonic())
-        returned = {receipt.message_id for receipt in receipts if receipt.is_unroutable}
-        if not returned:
+        lacking = {each.message_id for each in receipts if each.cause == _UNDECLARED}
+        returned = {each.message_id for each in receipts if each.is_unroutable} - self._redeclared
+        waiting = [message for message in messages if message.id in lacking | returned]
+        if not waiting or self._kombu is not None:
             return receipts
-        queues = {
-            message.id: stored_call(message).queue for message in messages if message.id in returned
-        }
-        missing = {name for name in queues.values() if name} - self._declared
-        made = self._declare(missing, ends - monotonic())
+        answered = self._declare(waiting, ends - monotonic())
+        self._redeclared |= answered & returned
+        if answered:
+            answered |= lacking  # The broker is up, so the others only ran out of time.
         return [
-            Receipt(receipt.message_id, Outcome.NOT_SENT, "its queue has just been made")
-            if queues.get(receipt.message_id) in made
+            Receipt(receipt.message_id, Outcome.NOT_SENT, "its queue has just been declared")
+            if receipt.message_id in answered
             else receipt
             for receipt in receipts
         ]
@@ -87,45 +108,73 @@ class CallPublisher(TaskPublisher):
             if properties.get("expiration") is not None:
                 properties["expiration"] = str(int(left * 1000))
         properties["message_id"] = str(message.id)
-        # On RabbitMQ a queue is only looked for where none took the message.
-        address = _address(call, None if self._kombu is None else self._queue(call.queue))
+        if self._kombu is None and call.declare and call.declare not in self._declared:
+            self._entities(call)  # An unreadable definition must fail this call only.
+            # publish() replaces this receipt once RabbitMQ has answered the declaration.
+            reason = "the broker did not answer when the call's queue was declared"
+            return Receipt(message.id, Outcome.BROKER_DOWN, reason, cause=_UNDECLARED)
+        # On RabbitMQ, a queue from the app's settings is only declared after a message was returned.
+        address = _address(call, () if self._kombu is None else self._entities(call))
         headers = call.headers
         if message.is_ordered:
             headers = {**headers, bucket_of(message.aggregate_id): True}
         return TaskCall(message, address, headers, properties, call.body, call.is_mandatory)
 
-    def _queue(self, name: str | None) -> Queue | None:
-        """The queue as the app knows it."""
-        if name is None or self._app is None:
-            return None
-        with suppress(KeyError):  # where the app makes no missing ones
-            queue: Queue = self._app.amqp.queues[name]
-            return queue
-        return None
+    def _entities(self, call: StoredCall) -> tuple[Entity, ...]:
+        """Return the queues and exchanges that Celery would have declared for the call."""
+        if call.declare:
+            return declarations.from_text(call.declare)
+        if call.queue is not None and self._app is not None:
+            with suppress(KeyError):  # task_create_missing_queues is off
+                return (self._app.amqp.queues[call.queue],)
+        return ()
 
-    def _declare(self, names: set[str], seconds: float) -> set[str]:
-        """Make the queues on RabbitMQ; returns those that were made in this time."""
-        made: list[str] = []
-        if names and self._app is not None and speaks_amqp(self._app):
-            _run_with_timeout(partial(self._make, names, made), seconds)
-        self._declared.update(made)
-        return set(made)
+    def _declare(self, messages: Sequence[Message], seconds: float) -> set[UUID]:
+        """Declare what the calls need on RabbitMQ, and return the ids for which it answered in time."""
+        for remembered in (self._declared, self._redeclared):
+            if len(remembered) > _MAX_REMEMBERED:
+                remembered.clear()
+        answered: list[UUID] = []
+        _run_with_timeout(partial(self._declare_each, messages, answered), seconds)
+        return set(answered)
 
-    def _make(self, names: Iterable[str], made: list[str]) -> None:
-        app: Any = self._app
-        timeouts = {"read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
-        # What goes wrong here shows where the message comes back once more.
-        with (
-            suppress(Exception),
-            app.connection_for_write(
-                connect_timeout=_TIMEOUT, transport_options=timeouts
-            ) as connection,
-        ):
-            for name in names:
-                queue = self._queue(name)
-                if queue is not None:
-                    queue(connection.default_channel).declare()
-                    made.append(name)
+    def _declare_each(self, messages: Sequence[Message], answered: list[UUID]) -> None:
+        done: set[tuple[str | None, str]] = set()
+        # If the connection fails, the remaining calls keep the receipts that they have.
+        with suppress(Exception):
+            for message in messages:
+                call = stored_call(message)
+                if (call.queue, call.declare) not in done:
+                    for entity in self._entities(call):
+                        _declare_entity(self._app, entity)
+                    done.add((call.queue, call.declare))
+                    self._declared.add(call.declare)
+                answered.append(message.id)
+
+
+def _declare_entity(app: Any, entity: Entity) -> None:
+    """Declare a queue or an exchange, on a connection of its own because a refusal can close it.
+
+    Raises an exception only if the connection fails. If the definition is refused, the call is still sent:
+    it either reaches the existing queue or is unroutable.
+    """
+    timeouts = {"read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
+    with app.connection_for_write(
+        connect_timeout=_TIMEOUT, transport_options=timeouts
+    ) as connection:
+        connection.connect()
+        try:
+            entity(connection.default_channel).declare()
+        except (OSError, *connection.recoverable_connection_errors):
+            raise
+        except Exception as error:
+            logger.warning(
+                "The queue or exchange %r of a task call could not be declared: %s. Compare its"
+                " definition with the one on the broker, and check the relay's permissions.",
+                entity.name,
+                class_name(error),
+                extra={"event": "declaration_refused", "error": class_name(error)},
+            )
 
 
 def _run_with_timeout(work: Callable[[], None], seconds: float) -> None:
@@ -149,8 +198,10 @@ def _send_task_sent_events(app: Any, calls: Iterable[StoredCall]) -> None:
                 events.publish("task-sent", call.sent_event, producer, **retrying)
 
 
-def _address(call: StoredCall, queue: Queue | None) -> TaskRoute:
+def _address(call: StoredCall, declare: tuple[Entity, ...]) -> TaskRoute:
     """Where the message goes. One that RabbitMQ was to delay has waited in the table."""
     if call.exchange == _DELAYED_EXCHANGE:
-        return TaskRoute(_DELIVERY_EXCHANGE, _DELAY.sub("", call.routing_key), queue)
-    return TaskRoute(call.exchange, call.routing_key, queue)
+        return TaskRoute(
+            CELERY_DELAYED_DELIVERY_EXCHANGE, _DELAY.sub("", call.routing_key), declare
+        )
+    return TaskRoute(call.exchange, call.routing_key, declare)

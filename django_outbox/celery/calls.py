@@ -1,4 +1,4 @@
-"""Calls of tasks as rows of the outbox: which of them, and how they are stored.
+"""Calls of tasks as rows of the outbox: how they are stored and read back.
 
 Celery builds each message as ever, with its routes, signals, serializer and compression. Where it is to
 become a row, Celery gets a producer that keeps the message instead of sending it.
@@ -7,24 +7,21 @@ become a row, Celery gets a producer that keeps the message instead of sending i
 from __future__ import annotations
 
 import base64
-import traceback
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, Final
 
-from amqp.basic_message import Message as AMQPMessage
-from amqp.serialization import dumps
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.db import Error as DatabaseError
-from kombu import Producer, Queue
+from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
 from kombu.utils import json
 
+from django_outbox.celery import compat, declarations
+from django_outbox.celery.bypass import Bypass, reason_to_bypass, report_bypass
 from django_outbox.cloudevents import TRACE_HEADERS
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
@@ -37,57 +34,12 @@ from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_
 from django_outbox.exceptions import InvalidIdentifier, UnsendableMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.observers import carried_headers
-from django_outbox.producer import insert, require_transaction, uuid7
-from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic, matches
+from django_outbox.producer import insert, uuid7
+from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic
 from django_outbox.validation import byte_length, headers_of, identifier_of, json_text
 
 #: The header of a call that names what it keeps its order with: ``headers={"outbox-order-key": "invoice 7"}``.
 ORDER_KEY: Final = "outbox-order-key"
-
-# Which calls become rows.
-
-#: The relay itself, where beat runs it: a row would wait for the relay that it is to start.
-_OWN_TASKS: Final = "django_outbox.tasks.*"
-_is_sent_by_celery: ContextVar[bool] = ContextVar("django_outbox_sent_by_celery", default=False)
-
-
-@contextmanager
-def sent_by_celery() -> Iterator[None]:
-    """Have Celery itself send the calls of this block."""
-    token = _is_sent_by_celery.set(True)
-    try:
-        yield
-    finally:
-        _is_sent_by_celery.reset(token)
-
-
-def becomes_row(app: Any, task: str) -> bool:
-    """Whether a call made now becomes a row. Raises ``NotInTransaction`` where the settings want an error."""
-    settings = outbox_settings().celery
-    if _is_sent_by_celery.get() or any(matches(p, task) for p in (_OWN_TASKS, *settings.exclude)):
-        return False
-    in_worker = app.current_worker_task is not None
-    if database_for(outbox_alias()).is_in_transaction or settings.outside_transaction == "enqueue":
-        # Both end the task by an exception, which rolls back the transaction that it passes: the row would
-        # be gone, and with it the rest of the work. And a task that is retried because the database is away
-        # cannot write one: Celery drops a task whose retry fails.
-        return not (in_worker and _is_called_by("celery.app.task", "retry", "replace"))
-    # A worker's main process runs no task, and calls what is linked to the errors of those that were killed.
-    if settings.outside_transaction == "error" and not (
-        in_worker or _is_called_by("celery.beat") or _is_called_by("celery.worker")
-    ):
-        require_transaction(topic_of_task(task))
-    return False
-
-
-def _is_called_by(module: str, *functions: str) -> bool:
-    """Whether one of these functions, or any of the module or package, is at work in this thread."""
-    return any(
-        f"{frame.f_globals.get('__name__')}.".startswith(f"{module}.")
-        and (not functions or frame.f_code.co_name in functions)
-        for frame, _ in traceback.walk_stack(None)
-    )
-
 
 # A call on its way into the table.
 
@@ -96,31 +48,44 @@ def send_task_message(
     app: Any, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any
 ) -> Any:
     """In place of ``app.amqp.send_task_message``, which is ``send``."""
-    if not becomes_row(app, name):
+    if reason := reason_to_bypass(app, name):
+        report_bypass(name, reason)
         return send(producer, name, message, **options)
     kept = _CapturingProducer(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
     )
     send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
-    if kept.queue is not None and app.amqp.queues.get(kept.queue.name) is not kept.queue:
-        # The relay would make another one of that name, and workers could not declare theirs.
-        kept.queue = None
+    destination = _destination(app, kept.declared)
     database = database_for(outbox_alias())
     if database.is_in_transaction:
-        _write(database, name, message, kept)
+        _write(database, name, message, kept, destination)
         return None
     is_written = False
     try:
         with database.atomic():
-            _write(database, name, message, kept)
+            _write(database, name, message, kept, destination)
             is_written = True
     except DatabaseError as error:
         # A worker that has done a task calls the next one of its chain, and loses the chain where that fails.
         # Of a commit that failed nobody knows whether it was done.
         if is_written or not lost_connection(error):
             raise
+        report_bypass(name, Bypass.DATABASE_DOWN)
         return send(producer, name, message, **options)
     return None
+
+
+def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str, str | None]:
+    """Return the payload fields that tell the relay what Celery would have declared for the call.
+
+    The name is enough for a queue in the app's settings. Anything else is stored with its definition.
+    """
+    match declared:
+        case []:
+            return {"queue": None}
+        case [Queue() as queue] if app.amqp.queues.get(queue.name) is queue:
+            return {"queue": queue.name}
+    return {"queue": None, "declare": declarations.to_text(declared)}
 
 
 def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
@@ -130,12 +95,12 @@ def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
     """
     given = {**properties, "application_headers": dict(headers)}
     flags, pieces = 0, []
-    for place, (name, kind) in enumerate(AMQPMessage.PROPERTIES):
+    for name, flag, encode in compat.amqp_properties():
         if given.get(name) is None:
             continue
-        flags |= 1 << (15 - place)
+        flags |= flag
         try:
-            pieces.append(dumps(kind, (given[name],)))
+            pieces.append(encode(given[name]))
         except Exception as error:  # whatever its encoder happens to raise; some quote the value
             part = "one of its headers" if name == "application_headers" else f"its {name}"
             problem = f"cannot be encoded for AMQP: {type(error).__name__}"
@@ -151,16 +116,16 @@ class _CapturingProducer(Producer):
         super().__init__(nothing, auto_declare=False)
         itself: Any = self
         # Never opened. It tells which kind of broker there is, to Sentry too.
-        itself.__connection__ = connection
+        compat.attach_connection(self, connection)
         self.channel = itself
-        self.queue: Queue | None = None
+        self.declared: list[declarations.Entity] = []
         self.message: dict[str, Any] = {"is_mandatory": is_mandatory}
         self.events = SimpleNamespace(publish=self._keep_event)
 
     def maybe_declare(self, entity: Any, retry: bool = False, **policy: Any) -> bool:
-        """Note the queue. The relay makes it where there is none."""
-        if isinstance(entity, Queue):
-            self.queue = entity
+        """Record the queue or exchange, so that the relay can declare it."""
+        if isinstance(entity, Queue | Exchange):
+            self.declared.append(entity)
         return False
 
     def prepare_message(
@@ -201,13 +166,19 @@ class _CapturingProducer(Producer):
         self.message["sent_event"] = fields
 
 
-def _write(database: Database, task: str, message: Any, kept: _CapturingProducer) -> None:
+def _write(
+    database: Database,
+    task: str,
+    message: Any,
+    kept: _CapturingProducer,
+    destination: Mapping[str, Any],
+) -> None:
     __traceback_hide__ = True
     # In Celery's first protocol the body says what the headers say in the second.
     details = message.headers if "id" in message.headers else message.body
     topic, message_id = topic_of_task(task), uuid7()
     text = json.dumps({**kept.message, "expires": details.get("expires")})
-    payload: dict[str, Any] = {"queue": kept.queue and kept.queue.name, "call": text}
+    payload: dict[str, Any] = {**destination, "call": text}
     if outbox_settings().celery.seal:
         ring = keyring()
         verify_for_writing(ring, database.alias)
@@ -278,6 +249,8 @@ class StoredCall:
     body: bytes = field(repr=False)
     sent_event: dict[str, Any] | None = field(default=None, repr=False)
     """What Celery would have told of it (``task_send_sent_event``)."""
+    declare: str = ""
+    """The queues and exchanges that only the call defines, as ``declarations.to_text`` stores them."""
 
 
 def stored_call(message: Message) -> StoredCall:
@@ -300,6 +273,7 @@ def stored_call(message: Message) -> StoredCall:
         **{
             **call,
             "queue": payload["queue"],
+            "declare": payload.get("declare", ""),
             "expires": _moment(call["expires"]),
             "headers": {**message.headers, **call["headers"]},
             "body": base64.b64decode(call["body"]),

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
 
 from django.conf import settings as django_settings
 from django.core import checks
@@ -14,17 +17,116 @@ from django_outbox.conf import outbox_settings
 from django_outbox.rabbitmq.checks import DEAD_LETTER_ARGUMENT, no_dead_letters, valid_topology
 from django_outbox.routing import Kind
 
+#: The packages whose task classes take a lock when a task is called.
+_LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
+#: A line of code that makes an app send its calls through the outbox.
+_SET_UP: Final = re.compile(r"^[^#\n]*\b(?:OutboxCelery|send_through_outbox)\(", re.MULTILINE)
+
 
 def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Relays know the app whose calls are rows, and nothing at the call needs the broker."""
+    """Check that relays load the app whose calls are rows, and that a call does not need the broker."""
+    app = _outbox_app()
+    if app is None:
+        if getattr(django_settings, "OUTBOX", {}).get("CELERY"):
+            yield no_celery_app()
+        else:
+            yield from map(app_not_loaded, _unloaded_app_modules())
+    elif str(app.conf.result_backend or "").startswith("rpc"):
+        yield results_need_the_broker()
+    if "django_outbox.celery.app" in sys.modules:
+        yield from _check_current_app(app)
+
+
+def _outbox_app() -> Any:
+    """Return the Celery app whose calls go through the outbox, or None."""
     settings = outbox_settings()
     routes = settings.routes.of_kind(Kind.CELERY_TASK).routes
-    if not routes and getattr(django_settings, "OUTBOX", {}).get("CELERY"):
-        yield no_celery_app()
-    for route in routes:
-        conf = settings.publishers[route.publisher].options["APP"].conf
-        if str(conf.result_backend or "").startswith("rpc"):
-            yield results_need_the_broker()
+    return next((settings.publishers[route.publisher].options["APP"] for route in routes), None)
+
+
+def _unloaded_app_modules() -> Iterator[str]:
+    """Yield the modules beside the settings that set up the outbox for Celery, but were not imported."""
+    package = str(getattr(django_settings, "SETTINGS_MODULE", None) or "")
+    while package := package.rpartition(".")[0]:
+        for folder in getattr(sys.modules.get(package), "__path__", ()):
+            for path in sorted(Path(folder).glob("*celery*.py")):
+                name = f"{package}.{path.stem}"
+                with suppress(OSError):
+                    if name not in sys.modules and _SET_UP.search(
+                        path.read_text("utf-8", "replace")
+                    ):
+                        yield name
+
+
+def _check_current_app(app: Any) -> Iterator[CheckMessage]:
+    """Check the app that ``shared_task`` uses. Reads no tasks, because that would finalize the app."""
+    from celery import current_app
+    from kombu.utils.imports import symbol_by_name
+
+    from django_outbox.celery.task_classes import OutboxTask, uses_outbox
+
+    current: Any = current_app
+    if uses_outbox(current):
+        return
+    if app is not None and app.set_as_current:
+        yield app_without_outbox(
+            f"The current Celery app is {current.main!r}, but only {app.main!r} uses the outbox, so calls"
+            " of shared tasks bypass it.",
+            "Remove the other app, or create it with set_as_current=False.",
+        )
+    elif issubclass(symbol_by_name(current.task_cls), OutboxTask):
+        yield _base_class_alone(f"The Celery app {current.main!r}")
+
+
+def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Check that the classes of the project's tasks work with the outbox.
+
+    This loads the tasks and finalizes the app. It must remain a deployment check, because a worker runs the
+    other checks before it has imported its task modules.
+    """
+    if "django_outbox.celery.app" not in sys.modules:
+        return
+    from celery import current_app
+    from celery.contrib.django.task import DjangoTask
+
+    from django_outbox.celery.bypass import is_excluded
+    from django_outbox.celery.task_classes import OutboxTask, uses_outbox
+
+    app = _outbox_app()
+    if app is None:
+        names = [name for name, task in current_app.tasks.items() if isinstance(task, OutboxTask)]
+        if names and not uses_outbox(current_app):
+            yield _base_class_alone(f"The task {max(names)!r}")
+        return
+    with suppress(Exception):  # A worker reports a task module that cannot be imported.
+        app.loader.import_default_modules()
+    tasks = {name: task for name, task in sorted(app.tasks.items()) if not is_excluded(name)}
+    locking = [name for name, task in tasks.items() if _takes_a_lock(task)]
+    if locking:
+        yield unsuitable_task_class(
+            locking,
+            "take a lock when they are called. If the transaction is rolled back, the task never runs and"
+            " the lock is not released.",
+            "List these tasks in OUTBOX['CELERY']['EXCLUDE'], or call them only from on_commit callbacks.",
+        )
+    waiting = [
+        name
+        for name, task in tasks.items()
+        if isinstance(task, DjangoTask) and not isinstance(task, OutboxTask) and name not in locking
+    ]
+    if waiting:
+        yield unsuitable_task_class(
+            waiting,
+            "override delay() or apply_async(), so their delay_on_commit() runs after the commit and is"
+            " not part of the transaction.",
+            "If the override does nothing that a rollback would have to undo, such as taking a lock, add"
+            " django_outbox.contrib.celery.OutboxTask as the last base class. Otherwise list the tasks in"
+            " OUTBOX['CELERY']['EXCLUDE'].",
+        )
+
+
+def _takes_a_lock(task: Any) -> bool:
+    return any(cls.__module__.partition(".")[0] in _LOCKING_PACKAGES for cls in type(task).__mro__)
 
 
 def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -57,4 +159,33 @@ def results_need_the_broker() -> checks.Warning:
         " and fails while that is away.",
         hint="Keep results elsewhere, or ignore those that nobody reads: task_ignore_result = True.",
         id="django_outbox.W041",
+    )
+
+
+def app_not_loaded(module: str) -> checks.Warning:
+    return checks.Warning(
+        f"The module {module} makes a Celery app use the outbox, but Django does not import it at"
+        " start-up, so relays would never send the stored calls.",
+        hint=f"Import the app in the project's __init__.py: from {module} import app as celery_app",
+        id="django_outbox.W071",
+    )
+
+
+def app_without_outbox(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W072")
+
+
+def _base_class_alone(subject: str) -> checks.Warning:
+    return app_without_outbox(
+        f"{subject} uses OutboxTask, but the app does not send its calls through the outbox.",
+        "Create the app with OutboxCelery, or pass it to send_through_outbox().",
+    )
+
+
+def unsuitable_task_class(tasks: Sequence[str], problem: str, hint: str) -> checks.Warning:
+    more = f" and {len(tasks) - 5} more" if len(tasks) > 5 else ""
+    return checks.Warning(
+        f"The classes of the tasks {', '.join(map(repr, tasks[:5]))}{more} {problem}",
+        hint=hint,
+        id="django_outbox.W073",
     )

@@ -23,12 +23,13 @@ from urllib.parse import quote
 
 from celery import Celery
 from celery.app.utils import find_app
-from kombu import Connection, Queue
+from kombu import Connection
 from kombu.common import maybe_declare
 from kombu.utils.url import parse_url
 
 from django_outbox.amqp import PERSISTENT
 from django_outbox.celery.calls import encoded
+from django_outbox.celery.declarations import Entity
 from django_outbox.celery.format import task_for, to_celery
 from django_outbox.conf import (
     Problem,
@@ -148,8 +149,8 @@ class TaskRoute:
 
     exchange: str
     routing_key: str
-    queue: Queue | None = None
-    """Declared before a message, as Celery itself does; None: that is somebody else's part."""
+    declare: tuple[Entity, ...] = ()
+    """The queues and exchanges to declare before a message is sent through kombu, as Celery does."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,10 +184,10 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
     exchange, key = route.get("exchange"), route.get("routing_key")
     kind = getattr(getattr(queue, "exchange", None), "type", None) or "direct"
     if queue is not None and kind == "direct" and not (exchange and key):
-        return TaskRoute("", queue.name, queue)
+        return TaskRoute("", queue.name, (queue,))
     if exchange is None:
         exchange, key = queue.exchange.name, key or queue.routing_key
-    return TaskRoute(exchange or "", key or "", queue)
+    return TaskRoute(exchange or "", key or "", () if queue is None else (queue,))
 
 
 def connection_options(app: Celery) -> dict[str, Any]:
@@ -287,8 +288,8 @@ class KombuTaskSender:
             return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
         try:
             channel: Any = connection.default_channel  # the stubs know none of its methods
-            if address.queue is not None:
-                maybe_declare(address.queue, channel)
+            for entity in address.declare:
+                maybe_declare(entity, channel)
             others = dict(call.properties)
             properties = {name: others.pop(name, None) for name in _KOMBU_PARAMETERS}
             channel.basic_publish(

@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from celery import Celery, bootsteps
-from celery.worker import state
 from django.conf import settings
 
+from django_outbox.celery import compat
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.policies import retry_delay
@@ -26,8 +26,6 @@ __all__ = ["install"]
 
 logger = logging.getLogger("django_outbox.contrib.celery")
 
-_worker: Any = state
-"""What the worker's signal handlers write to."""
 #: Seconds between two checks that the receiver runs.
 _CHECK_INTERVAL: Final = 1.0
 #: Seconds after which a receiver has started well: the pause before the next start is short again.
@@ -87,7 +85,7 @@ class _Receiving(bootsteps.StartStopStep):
     def stop(self, worker: Any) -> None:
         """Wait for its end, as the worker waits for its tasks: until told to stop the hard way."""
         while self._running:
-            if _worker.should_terminate:
+            if compat.is_terminating():
                 self.terminate(worker)
             time.sleep(0.05)
 

@@ -22,13 +22,13 @@ from celery.exceptions import (
     SoftTimeLimitExceeded,
 )
 from celery.signals import worker_process_shutdown
-from celery.utils.log import current_process_index  # type: ignore[attr-defined] # not in the stubs
 from celery.utils.time import maybe_make_aware
 from kombu import Connection, Exchange, Queue, pools
 
 from django_outbox.amqp import is_brokers
-from django_outbox.celery.calls import sent_by_celery
+from django_outbox.celery import compat
 from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
+from django_outbox.celery.state import resending
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.delivery import AttemptRecord, report_failure
 from django_outbox.consumers.headers import (
@@ -125,10 +125,10 @@ def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
         transport_options={"confirm_publish": True}
     )
     if confirming.transport.driver_type != "amqp":
-        with sent_by_celery():
+        with resending():
             yield {**options, **_visibility_options(confirming, options)}
         return
-    with sent_by_celery(), pools.connections[confirming].acquire(block=True) as connection:
+    with resending(), pools.connections[confirming].acquire(block=True) as connection:
         yield {
             "connection": connection,
             "mandatory": True,
@@ -178,11 +178,7 @@ def _visibility_options(connection: Any, options: dict[str, Any]) -> dict[str, A
 
     Redis and its like deliver again what a worker has held for longer than ``visibility_timeout``.
     """
-    channel = connection.transport.Channel
-    names = ("visibility_timeout", "default_visibility_timeout")  # of Redis, of the others
-    timeouts = [connection.transport_options.get(names[0])]
-    timeouts += [getattr(channel, name, None) for name in names]
-    longest = next((each / 2 for each in timeouts if isinstance(each, int | float) and each), 0)
+    longest = compat.visibility_timeout(connection) / 2
     countdown = options.get("countdown") or 0
     if not longest or countdown <= longest:
         return {}
@@ -472,7 +468,7 @@ class ConsumerMixin:
     def _process_recorded(self, message: Message) -> Result:
         """Process what may be a poison message: see ``AttemptRecord``."""
         # In every pool but prefork a task's crash ends the worker itself, with the acks that it has not sent yet.
-        is_kept = current_process_index() is None
+        is_kept = not compat.is_pool_process()
         record = AttemptRecord(message, (self.declared,), f"at work: {self.declared.name}", is_kept)
         # An outage that is waited for in place may have kept this delivery's own record from being deleted.
         if not getattr(self.request, "outbox_recorded", False) and (
@@ -610,7 +606,7 @@ def _seconds_until(eta: datetime) -> float:
 def _without_values(retry: Any) -> Any:
     """Celery logs and stores the error for which a task is retried, whose text may hold values."""
     if isinstance(retry.exc, BaseException):
-        retry.exc, retry.excs, retry.args = None, class_name(retry.exc), ()
+        compat.replace_retry_cause(retry, class_name(retry.exc))
     return retry
 
 

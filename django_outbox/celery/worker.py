@@ -11,6 +11,7 @@ from celery import bootsteps, current_app
 from celery.exceptions import QueueNotFound
 from celery.worker.request import Request
 
+from django_outbox.celery import compat
 from django_outbox.celery.task import ConsumerMixin, DeadLettered
 from django_outbox.consumers.headers import POISON
 from django_outbox.logs import class_name
@@ -35,39 +36,33 @@ class LoseNoMessage(bootsteps.Step):
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
-        consumer.on_decode_error = partial(_on_decode_error, consumer)
-        consumer.create_task_handler = partial(
-            _guarded_handler, consumer, consumer.create_task_handler
+        compat.guard_consumer(
+            consumer, partial(_on_message, consumer), partial(_on_decode_error, consumer)
         )
         # Tasks compare it with how long they take, and --prefetch-multiplier is not in the configuration.
         consumer.app.conf.worker_prefetch_multiplier = consumer.prefetch_multiplier
         if consumer.conninfo.transport.driver_type == "redis":
             # That it is full or read-only is an answer, for which Celery would end the worker.
-            consumer.connection_errors += consumer.channel_errors
+            compat.reconnect_on_channel_errors(consumer)
 
 
-def _guarded_handler(consumer: Any, create: Callable[[], Any]) -> Callable[[Any], Any]:
-    """Celery's handler of received messages, behind a validation of each."""
-    handle = create()
-
-    def on_task_received(message: Any) -> Any:
-        task, fault = _task_and_fault(message)
-        if not fault:
-            if task not in consumer.strategies:
-                # Celery rejects the message, and logs its body and its headers, which show the arguments.
-                message.body = _HIDDEN
-                message.headers |= {"argsrepr": "(not shown)", "kwargsrepr": "(not shown)"}
-            try:
-                return handle(message)
-            except MemoryError:
+def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any) -> Any:
+    """Validate the message, and pass it to Celery's handler or reject it."""
+    task, fault = _task_and_fault(message)
+    if not fault:
+        if not compat.knows_task(consumer, task):
+            # Celery rejects the message, and logs its body and its headers, which show the arguments.
+            message.body = _HIDDEN
+            message.headers |= {"argsrepr": "(not shown)", "kwargsrepr": "(not shown)"}
+        try:
+            return handle(message)
+        except MemoryError:
+            raise
+        except Exception as error:  # what Celery trips over depends on its version
+            if message.acknowledged or _is_lost_connection(error, consumer):
                 raise
-            except Exception as error:  # what Celery trips over depends on its version
-                if message.acknowledged or _is_lost_connection(error, consumer):
-                    raise
-                fault = f"the worker cannot make a task of it: {class_name(error)}"
-        return _reject(consumer, message, task, fault)
-
-    return on_task_received
+            fault = f"the worker cannot make a task of it: {class_name(error)}"
+    return _reject(consumer, message, task, fault)
 
 
 def _is_lost_connection(error: Exception, consumer: Any) -> bool:
@@ -108,7 +103,7 @@ def _on_decode_error(consumer: Any, message: Any, error: Exception) -> None:
 
 
 def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
-    name = task if task in consumer.strategies else "no known task"
+    name = task if compat.knows_task(consumer, task) else "no known task"
     logger.error(
         "%s: a message is rejected to the dead-letter exchange: %s",
         name,
@@ -118,7 +113,7 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
     message.reject_log_error(logger, consumer.connection_errors)
 
 
-class ConsumerRequest(Request):
+class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
     """The worker's view of one delivery to a consumer task: when it is acknowledged.
 
     Celery requeues the message of a lost process or of a hard time limit, at once and without end. The
@@ -145,10 +140,6 @@ class ConsumerRequest(Request):
     def reject(self, requeue: bool = False) -> None:
         if not self.acknowledged:  # Celery rejects a hard time limit twice
             super().reject(requeue=requeue)
-
-    def _success_was_stored(self) -> bool:
-        """Celery 5.7 asks this when a process is lost, and acknowledges if so."""
-        return False
 
 
 # Which queues the consumer tasks of the loaded Celery app read, for the system checks.

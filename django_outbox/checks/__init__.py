@@ -13,7 +13,7 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.celery import checks as celery
-from django_outbox.checks import databases, settings
+from django_outbox.checks import databases, django_tasks, settings
 from django_outbox.conf import settings_problems
 from django_outbox.kafka import checks as kafka
 from django_outbox.rabbitmq import checks as rabbitmq
@@ -40,6 +40,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     settings.check_topology,
     settings.check_debezium,
     celery.check_calls,
+    django_tasks.check_task_routes,
     rabbitmq.check_partitions,
     kafka.check_config,
     databases.check_database,
@@ -52,6 +53,7 @@ _FOR_DEPLOYMENT: tuple[_Check, ...] = (
     settings.check_source_is_set,
     settings.check_seen_in_cache,
     celery.check_dead_letters,
+    celery.check_task_classes,
     rabbitmq.check_dead_letters,
 )
 

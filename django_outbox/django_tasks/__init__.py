@@ -22,6 +22,7 @@ from django.tasks.base import DEFAULT_TASK_QUEUE_NAME, Task, TaskResult
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.installation import check_app_is_installed
 from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
 
 __all__ = ["OutboxBackend", "non_atomic"]
@@ -82,6 +83,10 @@ class OutboxBackend(BaseTaskBackend):
         if self._problems:
             raise ImproperlyConfiguredOutbox(" ".join(self._problems[0]))
         return enqueue_task(self, task, args, kwargs, seal=self.seal)
+
+    def check(self, **kwargs: Any) -> list[Any]:
+        """Report a missing entry in ``INSTALLED_APPS``, without which our other checks do not run."""
+        return check_app_is_installed(f"TASKS[{self.alias!r}] sends tasks through the outbox")
 
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
         """What is known of a call. Raises ``TaskResultDoesNotExist`` where it was pruned, too."""

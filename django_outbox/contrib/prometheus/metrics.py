@@ -99,6 +99,8 @@ class ProcessMetrics:
         self.pruned = counter("pruned", "Rows deleted after their retention.", "kind")
         consumed = "Messages by what a consumer did."
         self.consumed = counter("consumed", consumed, "consumer", "outcome")
+        bypassed = "Celery task calls that were sent to the broker without the outbox."
+        self.tasks_bypassed = counter("tasks_bypassed", bypassed, "task", "reason")
         publishing = "One round handed to a broker and answered."
         self.publish_seconds = histogram("publish_seconds", publishing, "publisher", _CALL_BUCKETS)
         end_to_end = "From enqueue to settled as published."
@@ -116,7 +118,7 @@ class ProcessMetrics:
             multiprocess_mode="livemax",
             **named,
         )
-        self._observer = _Stopwatch(self)
+        self._observer = _MetricsObserver(self)
         self._receivers: dict[Signal, Callable[..., None]] = {
             signals.message_enqueued: self._on_enqueued,
             signals.message_published: self._on_published,
@@ -184,11 +186,14 @@ class ProcessMetrics:
             self.pruned.labels(kind).inc(count)
 
 
-class _Stopwatch(Observer):
-    """Times the calls of publishers and consumers."""
+class _MetricsObserver(Observer):
+    """Times publishers and consumers, and counts task calls that bypass the outbox."""
 
     def __init__(self, metrics: ProcessMetrics) -> None:
         self._metrics = metrics
+
+    def task_bypassed(self, task: str, reason: str) -> None:
+        self._metrics.tasks_bypassed.labels(task, reason).inc()
 
     @contextmanager
     def publishing(self, publishing: Publishing) -> Iterator[None]:

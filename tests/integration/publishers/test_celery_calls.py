@@ -19,7 +19,7 @@ from celery.app.amqp import AMQP
 from celery.app.trace import trace_task
 from django.core.management import call_command
 from django.db import connection, transaction
-from kombu import Exchange, Producer, Queue
+from kombu import Exchange, Producer, Queue, binding
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from kombu.transport.native_delayed_delivery import (
@@ -354,20 +354,71 @@ def test_a_queue_behind_a_fanout_exchange_is_made_too(
     assert len(rabbitmq.take(name)) == 1
 
 
-def test_a_queue_that_only_the_caller_describes_is_left_to_workers(
-    rabbitmq: Broker, app_on: Callable[..., Any]
+@pytest.mark.parametrize("kind", ["direct", "topic"])
+def test_a_queue_that_only_the_call_defines_is_declared_as_defined(
+    rabbitmq: Broker, app_on: Callable[..., Any], kind: str
 ) -> None:
     app = app_on(rabbitmq.url)
     name = f"calls.{uuid4().hex[:8]}"
-    queue = Queue(name, Exchange(name), name, queue_arguments={"x-queue-type": "quorum"})
+    queue = Queue(name, Exchange(name, kind), name, queue_arguments={"x-queue-type": "quorum"})
     with transaction.atomic():
         app.tasks["calls.add"].apply_async((1, 2), queue=queue)
     relay()
     with app.connection_for_write() as worker:
-        queue(worker.default_channel).declare()
-    call_command("outbox_requeue", "--status", "pending", "--all")
-    relay()
+        queue(worker.default_channel).declare()  # RabbitMQ refuses a definition that differs
     assert len(rabbitmq.take(name)) == 1
+    assert [(call.status, call.attempts) for call in calls_in_table()] == [(Status.PUBLISHED, 1)]
+
+
+@pytest.mark.parametrize("transport", ["amqp", "memory"])
+def test_everything_that_a_call_declares_exists_before_it_is_sent(
+    rabbitmq: Broker, app_on: Callable[..., Any], transport: str
+) -> None:
+    app = app_on(rabbitmq.url if transport == "amqp" else "memory://")
+    exchange = Exchange(f"calls.{uuid4().hex[:8]}", "topic")
+    first, second = (
+        Queue(f"{exchange.name}.{number}", bindings=[binding(exchange, "mail.*")])
+        for number in range(2)
+    )
+    with app.connection_for_write() as worker:
+        first(worker.default_channel).declare()  # so the broker would not return the message
+        with transaction.atomic():
+            address = {"exchange": exchange.name, "routing_key": "mail.send"}
+            app.send_task("calls.add", declare=[exchange, first, second], **address)
+        relay()
+        assert second(worker.default_channel).get(no_ack=True).headers["task"] == "calls.add"
+
+
+@pytest.mark.parametrize("conflict", [{"max_priority": 5}, {"exchange": Exchange("x", "unknown")}])
+def test_a_refused_declaration_does_not_block_calls(
+    rabbitmq: Broker, app_on: Callable[..., Any], conflict: dict[str, Any]
+) -> None:
+    name = rabbitmq.queue(rabbitmq.exchange(), "calls")
+    app = app_on(rabbitmq.url, name)
+    with transaction.atomic():
+        app.send_task("calls.add", declare=[Queue(name, **conflict)])
+        app.send_task("calls.add")
+    relay()
+    assert len(rabbitmq.take(name)) == 2
+
+
+def test_an_outage_during_a_declaration_counts_no_attempt(app_on: Callable[..., Any]) -> None:
+    with transaction.atomic():
+        app_on().send_task("calls.add", queue=Queue("own", Exchange("own"), "own"))
+    relay()
+    assert [(call.status, call.attempts) for call in calls_in_table()] == [(Status.PENDING, 0)]
+
+
+def test_a_queue_that_was_deleted_is_declared_again(
+    rabbitmq: Broker, app_on: Callable[..., Any]
+) -> None:
+    app = app_on(rabbitmq.url)
+    for _ in range(2):
+        with transaction.atomic():
+            app.send_task("calls.add")
+        relay()
+        with app.connection_for_write() as broker:
+            assert broker.default_channel.queue_delete(app.conf.task_default_queue) == 1
 
 
 def test_another_transport_gets_the_options_of_its_own(app_on: Callable[..., Any]) -> None:

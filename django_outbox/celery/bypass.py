@@ -1,0 +1,97 @@
+"""Decide which task calls bypass the outbox, and report those that do."""
+
+from __future__ import annotations
+
+import logging
+from enum import StrEnum
+from typing import Any, Final
+
+from django_outbox import observers
+from django_outbox.celery import state
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.producer import require_transaction
+from django_outbox.routing import CELERY_TASKS, fitting_topic, matches
+
+logger = logging.getLogger("django_outbox.contrib.celery")
+
+#: If beat runs the relay, a row for these tasks would wait for the relay that it is meant to start.
+_OWN_TASKS: Final = "django_outbox.tasks.*"
+#: How many task names are reported. ``send_task`` accepts any name, and each name is a time series.
+_MAX_NAMES: Final = 500
+
+
+class Bypass(StrEnum):
+    """Why Celery sends a call itself. The value is the ``reason`` in the metric and in the log."""
+
+    OUTSIDE_TRANSACTION = "outside_transaction"
+    SENT_BY_CELERY = "sent_by_celery"
+    EXCLUDED = "excluded"
+    RETRY = "retry"
+    NOT_MIGRATED = "not_migrated"
+    DATABASE_DOWN = "database_down"
+
+
+_EXPLANATIONS: Final = {
+    Bypass.OUTSIDE_TRANSACTION: (
+        logging.WARNING,
+        (
+            "it was made outside a transaction, for example in an on_commit callback. Set"
+            " OUTBOX['CELERY']['OUTSIDE_TRANSACTION'] to 'enqueue' to store such calls too"
+        ),
+    ),
+    Bypass.SENT_BY_CELERY: (logging.INFO, "beat or the main process of a worker made it"),
+    Bypass.EXCLUDED: (logging.INFO, "the task is excluded"),
+    Bypass.RETRY: (logging.INFO, "it retries or replaces a running task"),
+    Bypass.NOT_MIGRATED: (logging.WARNING, "the migrations of django_outbox are not applied yet"),
+    Bypass.DATABASE_DOWN: (logging.WARNING, "the database is unreachable"),
+}
+
+
+def is_excluded(task: str) -> bool:
+    """Return whether calls of this task never go through the outbox."""
+    return any(matches(each, task) for each in (_OWN_TASKS, *outbox_settings().celery.exclude))
+
+
+def reason_to_bypass(app: Any, task: str) -> Bypass | None:
+    """Return why a call made now bypasses the outbox, or None if it becomes a row.
+
+    Raises:
+        NotInTransaction: No transaction is open and ``OUTSIDE_TRANSACTION`` is ``"error"``.
+    """
+    if state.is_resending():
+        return Bypass.RETRY
+    if is_excluded(task):
+        return Bypass.EXCLUDED
+    alias, outside = outbox_alias(), outbox_settings().celery.outside_transaction
+    if database_for(alias).is_in_transaction or outside == "enqueue":
+        is_missing = state.is_migrating() and not state.has_outbox_table(alias)
+        return Bypass.NOT_MIGRATED if is_missing else None
+    if app.current_worker_task is None:
+        if state.is_worker_or_beat():
+            return Bypass.SENT_BY_CELERY
+        # A migration cannot always open a transaction, and old migrations are not edited.
+        if outside == "error" and not state.is_migrating():
+            require_transaction(fitting_topic(CELERY_TASKS, task))
+    return Bypass.OUTSIDE_TRANSACTION
+
+
+#: The reasons that were logged, by task name.
+_logged: dict[str, set[Bypass]] = {}
+
+
+def report_bypass(task: str, reason: Bypass) -> None:
+    """Count the call, and log it if it is the first one of this task with this reason."""
+    name = task if task in _logged or len(_logged) < _MAX_NAMES else "other"
+    observers.task_bypassed(name, reason.value)
+    logged = _logged.setdefault(name, set())
+    if reason not in logged:
+        logged.add(reason)
+        level, explanation = _EXPLANATIONS[reason]
+        logger.log(
+            level,
+            "A call of the task %r bypasses the outbox, because %s. This is logged once per process.",
+            task,
+            explanation,
+            extra={"event": "task_bypassed", "task": task, "reason": reason.value},
+        )

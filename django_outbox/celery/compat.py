@@ -1,0 +1,130 @@
+"""Every use of an undocumented part of Celery, kombu or py-amqp.
+
+Each use has a canary test in tests/unit/test_celery_compat.py, which fails when the library changes.
+This module can be imported before Django has its settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from amqp.basic_message import Message as AMQPMessage
+from amqp.serialization import dumps
+from celery.utils import log
+from celery.worker import state
+
+# The app.
+
+
+def forget_cached_classes(app: Any) -> None:
+    """Make the app build ``app.amqp`` and ``app.Task`` again, from its current classes."""
+    for name in ("amqp", "Task"):
+        app.__dict__.pop(name, None)
+
+
+def for_every_task(app: Any, callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` with every task of the app, including those that are registered later.
+
+    Celery has no signal for a new task, and reading ``app.tasks`` would finalize the app too early.
+    """
+    registry = app._tasks
+    if not isinstance(registry, _NotifyingRegistry):
+        known = type(registry)
+        registry.__class__ = type(known.__name__, (known, _NotifyingRegistry), {})
+    registry.on_registered = callback
+    for task in registry.values():
+        callback(task)
+
+
+class _NotifyingRegistry(dict[str, Any]):
+    on_registered: Callable[[Any], None]
+
+    def __setitem__(self, name: str, task: Any) -> None:
+        self.on_registered(task)
+        super().__setitem__(name, task)
+
+
+# Messages.
+
+
+def attach_connection(producer: Any, connection: Any) -> None:
+    """Set ``producer.connection`` without opening a channel on the connection."""
+    producer.__connection__ = connection
+
+
+def amqp_properties() -> Iterator[tuple[str, int, Callable[[Any], bytes]]]:
+    """Yield the name, flag and encoder of each AMQP message property, in wire order."""
+    for position, (name, kind) in enumerate(AMQPMessage.PROPERTIES):
+        yield name, 1 << (15 - position), partial(_encode, kind)
+
+
+def _encode(kind: str, value: Any) -> bytes:
+    return dumps(kind, (value,))
+
+
+def visibility_timeout(connection: Any) -> float:
+    """Return the seconds after which the broker redelivers a message, or 0 if it has no such limit."""
+    channel = connection.transport.Channel
+    candidates = (
+        connection.transport_options.get("visibility_timeout"),
+        getattr(channel, "visibility_timeout", None),  # Redis
+        getattr(channel, "default_visibility_timeout", None),  # SQS and others
+    )
+    return next((each for each in candidates if isinstance(each, int | float) and each), 0)
+
+
+def replace_retry_cause(retry: Any, text: str) -> None:
+    """Make a ``Retry`` show and store ``text`` instead of the exception that caused it."""
+    retry.exc, retry.excs, retry.args = None, text, ()
+
+
+# The worker.
+
+
+def is_pool_process() -> bool:
+    """Return whether this process is a child of the prefork pool."""
+    untyped: Any = log
+    return untyped.current_process_index() is not None
+
+
+def is_terminating() -> bool:
+    """Return whether the worker was told to shut down without waiting for its tasks."""
+    untyped: Any = state
+    return bool(untyped.should_terminate)
+
+
+def guard_consumer(
+    consumer: Any,
+    on_message: Callable[[Callable[[Any], Any], Any], Any],
+    on_decode_error: Callable[[Any, Exception], None],
+) -> None:
+    """Pass every message of the worker's consumer through our handlers.
+
+    Args:
+        consumer: The consumer that a bootstep receives.
+        on_message: Called with Celery's own handler and the message.
+        on_decode_error: Called with the message and the error. Celery's own would acknowledge the message.
+    """
+    create = consumer.create_task_handler
+    consumer.create_task_handler = lambda: partial(on_message, create())
+    consumer.on_decode_error = on_decode_error
+
+
+def reconnect_on_channel_errors(consumer: Any) -> None:
+    """Make the consumer reconnect after a channel error, instead of ending the worker."""
+    consumer.connection_errors += consumer.channel_errors
+
+
+def knows_task(consumer: Any, name: str) -> bool:
+    """Return whether the worker can run the task."""
+    return name in consumer.strategies
+
+
+class IgnoresStoredSuccess:
+    """A mixin for a worker's ``Request`` that disregards results in the backend when a process is lost."""
+
+    def _success_was_stored(self) -> bool:
+        """Return False, because Celery 5.7 acknowledges the message otherwise."""
+        return False

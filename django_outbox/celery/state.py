@@ -1,0 +1,97 @@
+"""What this process is doing when it calls a task, as the signals of Celery and Django report it.
+
+This module can be imported before Django has its settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from celery import signals
+from django.apps import apps
+from django.db import connections, router
+from django.db.models.signals import post_migrate, pre_migrate
+
+# Retries and replacements.
+
+_is_resending: ContextVar[bool] = ContextVar("django_outbox_resending", default=False)
+
+
+@contextmanager
+def resending() -> Iterator[None]:
+    """Send the task messages of this block directly, because they continue a running task."""
+    token = _is_resending.set(True)
+    try:
+        yield
+    finally:
+        _is_resending.reset(token)
+
+
+def is_resending() -> bool:
+    """Return whether the caller is inside ``resending()``."""
+    return _is_resending.get()
+
+
+# Workers and beat.
+
+_is_worker_or_beat = False
+
+
+def is_worker_or_beat() -> bool:
+    """Return whether this process belongs to ``celery worker`` or ``celery beat``."""
+    return _is_worker_or_beat
+
+
+def _on_program_start(**kwargs: Any) -> None:
+    global _is_worker_or_beat
+    _is_worker_or_beat = True
+
+
+# Not worker_init, which a worker that is embedded in a project's tests also sends.
+signals.celeryd_init.connect(_on_program_start)
+signals.beat_init.connect(_on_program_start)
+
+# Migrations.
+
+#: The database aliases that are being migrated, or that ``migrate`` left without a complete outbox table.
+_migrating: set[str] = set()
+
+
+def is_migrating() -> bool:
+    """Return whether ``migrate`` has started in this process and has not completed the outbox table."""
+    return bool(_migrating)
+
+
+def has_outbox_table(alias: str) -> bool:
+    """Return whether the database has the outbox table with all its columns."""
+    connection, options = connections[alias], _message_model()._meta
+    if connection.vendor == "mongodb":
+        return True  # A collection needs no migration to accept a document.
+    with connection.cursor() as cursor:
+        if options.db_table not in connection.introspection.table_names(cursor):
+            return False
+        found = connection.introspection.get_table_description(cursor, options.db_table)
+    return {field.column for field in options.concrete_fields} <= {each.name for each in found}
+
+
+def _message_model() -> Any:
+    return apps.get_model("django_outbox", "OutboxMessage")
+
+
+def _before_migrating(sender: Any, using: str, **kwargs: Any) -> None:
+    if getattr(sender, "label", "") == "django_outbox":
+        _migrating.add(using)
+
+
+def _after_migrating(sender: Any, using: str, **kwargs: Any) -> None:
+    if getattr(sender, "label", "") != "django_outbox" or using not in _migrating:
+        return
+    if not router.allow_migrate_model(using, _message_model()) or has_outbox_table(using):
+        _migrating.discard(using)
+
+
+pre_migrate.connect(_before_migrating)
+post_migrate.connect(_after_migrating)

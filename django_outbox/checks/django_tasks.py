@@ -1,0 +1,63 @@
+"""The check that calls of Django's tasks have a way from ``TASKS`` to a process that runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from django.conf import settings as django_settings
+from django.core import checks
+
+from django_outbox.conf import TASK_BACKEND, outbox_settings, task_backends
+from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Route, covers, fitting_topic, overlap
+
+_CELERY: Final = ".CeleryPublisher"
+_BROKERS: Final = (".RabbitMQPublisher", ".KafkaPublisher")
+
+
+def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Check that ``TASKS``, ``OUTBOX["ROUTES"]`` and the queues agree about Django's tasks."""
+    routes = outbox_settings().routes.of_kind(*EVENT_KINDS).routes
+    backends = task_backends()
+    if not backends and any(route.pattern.startswith(f"{DJANGO_TASKS}.") for route in routes):
+        yield incomplete_set_up(
+            "OUTBOX['ROUTES'] has a route for Django's tasks, but no backend in TASKS uses the outbox.",
+            f"Set TASKS['default']['BACKEND'] to {TASK_BACKEND!r}, or remove the route.",
+        )
+    tasks: Any = getattr(django_settings, "TASKS", {})
+    # A backend with an empty list accepts every queue, of which only the default one is known.
+    queues = {str(name) for alias in backends for name in tasks[alias].get("QUEUES") or ["default"]}
+    for queue in sorted(queues):
+        pattern = f"{fitting_topic(DJANGO_TASKS, queue)}.#"
+        matching = [route for route in routes if overlap(route.pattern, pattern)]
+        if not matching:
+            yield incomplete_set_up(
+                f"No route matches the tasks of the queue {queue!r}, so enqueuing them fails.",
+                f"Add a route for '{DJANGO_TASKS}.#' to OUTBOX['ROUTES'].",
+            )
+        for route in matching:
+            if not _can_run_tasks(route):
+                yield incomplete_set_up(
+                    f"The tasks of the queue {queue!r} go to the publisher {route.publisher!r}, and"
+                    " nothing in this project receives them from there.",
+                    f"Route '{DJANGO_TASKS}.#' to a LocalPublisher, or define a RabbitMQ or Kafka queue"
+                    " with 'CONSUMERS': ['django-tasks'].",
+                )
+            if covers([route.pattern], pattern):
+                break
+
+
+def _can_run_tasks(route: Route) -> bool:
+    """Return False if the route cannot lead to the tasks' consumer. W018 inspects existing queues."""
+    settings = outbox_settings()
+    publisher = settings.publishers[route.publisher]
+    if publisher.backend.endswith(_BROKERS):
+        return any(
+            isinstance(options, Mapping) and options.get("QUEUES")
+            for options in (settings.topology, publisher.options)
+        )
+    return not publisher.backend.endswith(_CELERY)
+
+
+def incomplete_set_up(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W074")

@@ -1,0 +1,19 @@
+"""The one check that has to run in a project that lacks ``django_outbox`` in ``INSTALLED_APPS``."""
+
+from __future__ import annotations
+
+from django.apps import apps
+from django.core import checks
+
+
+def check_app_is_installed(use: str) -> list[checks.Warning]:
+    """Return a warning if the app is not installed. ``use`` is a clause that says what needs the app."""
+    if apps.is_installed("django_outbox"):
+        return []
+    return [
+        checks.Warning(
+            f"{use}, but django_outbox is not in INSTALLED_APPS, so every task call fails.",
+            hint="Add 'django_outbox' to INSTALLED_APPS and run migrate.",
+            id="django_outbox.W070",
+        )
+    ]

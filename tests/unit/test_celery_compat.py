@@ -1,0 +1,138 @@
+"""Canaries for django_outbox/celery/compat.py. A failure means that an undocumented part changed."""
+
+import inspect
+from types import SimpleNamespace
+
+import celery
+import kombu
+import pika
+import pytest
+from celery import Celery
+from celery.app.amqp import AMQP
+from celery.apps import worker as program
+from celery.exceptions import Retry
+from celery.utils import log
+from celery.worker import state
+from celery.worker.consumer import Consumer
+from celery.worker.request import Request
+from kombu.asynchronous.timer import Timer
+
+from django_outbox.celery import compat
+from django_outbox.celery.calls import encoded
+
+
+def changed(what):
+    versions = f"Celery {celery.__version__} or kombu {kombu.__version__}"
+    return f"{versions} changed {what}: update django_outbox/celery/compat.py"
+
+
+@pytest.fixture
+def app():
+    with Celery(broker="memory://", set_as_current=False, fixups=[]) as made:
+        yield made
+
+
+@pytest.fixture
+def consumer(app):
+    """The consumer of a worker that is not started."""
+    controller = SimpleNamespace(steps=[], state=state, use_eventloop=False)
+    pool = SimpleNamespace(num_processes=1, is_green=False, apply_async=nothing)
+    return Consumer(
+        print, app=app, pool=pool, controller=controller, timer=Timer(), without_gossip=True
+    )
+
+
+def nothing(*args):
+    pass
+
+
+def test_the_app_builds_its_classes_again(app):
+    class OwnAMQP(AMQP):
+        pass
+
+    class OwnTask(app.Task):
+        pass
+
+    assert app.amqp
+    app.amqp_cls, app.task_cls = OwnAMQP, OwnTask
+    compat.forget_cached_classes(app)
+    assert isinstance(app.amqp, OwnAMQP), changed("how app.amqp is cached")
+    assert issubclass(app.Task, OwnTask), changed("how app.Task is cached")
+
+
+def test_every_way_to_register_a_task_is_noticed(app):
+    seen = []
+    app.task(name="early", lazy=False, shared=False)(nothing)
+    compat.for_every_task(app, lambda task: seen.append(task.name))
+    assert not app.finalized, changed("app._tasks")
+    app.task(name="decorated", shared=False)(nothing)
+    app.register_task(type("ByClass", (app.Task,), {"name": "class", "run": nothing})())
+    app.finalize()
+    assert {"early", "decorated", "class"} <= set(seen), changed("its registry")
+
+
+def test_a_producer_has_a_connection_without_a_channel(app):
+    producer, connection = kombu.Producer(None, auto_declare=False), app.connection_for_write()
+    compat.attach_connection(producer, connection)
+    assert producer.connection is connection, changed("Producer.__connection__")
+    assert not connection.connected
+
+
+def test_encoded_properties_are_valid_amqp():
+    given = {"content_type": "a/b", "priority": 3, "message_id": "7", "app_id": "shop"}
+    read = pika.BasicProperties().decode(encoded({"n": 1}, given))
+    assert read == pika.BasicProperties(headers={"n": 1}, **given), changed("py-amqp's encoder")
+
+
+def test_the_visibility_timeout_of_redis_is_found():
+    connection = kombu.Connection("redis://127.0.0.1:1/")
+    assert compat.visibility_timeout(connection) == 3600, changed("Channel.visibility_timeout")
+
+
+def test_a_retry_forgets_its_cause():
+    retry = Retry(exc=ValueError("Ada"), when=1)
+    compat.replace_retry_cause(retry, "ValueError")
+    assert "Ada" not in f"{retry} {retry!r} {retry.__reduce__()}", changed("Retry")
+
+
+def test_a_pool_process_is_recognised(monkeypatch):
+    assert not compat.is_pool_process(), changed("current_process_index()")
+    monkeypatch.setattr(log.current_process(), "index", 0, raising=False)
+    assert compat.is_pool_process(), changed("current_process_index()")
+
+
+def test_a_cold_shutdown_is_recognised(monkeypatch):
+    assert "should_terminate" in inspect.getsource(program), changed("state.should_terminate")
+    monkeypatch.setattr(state, "should_terminate", True)
+    assert compat.is_terminating()
+
+
+def test_messages_pass_our_handlers(consumer):
+    seen = []
+    compat.guard_consumer(consumer, lambda *given: seen.append(given), print)
+    consumer.create_task_handler()("message")
+    [(celerys_handler, _)] = seen
+    assert callable(celerys_handler), changed("Consumer.create_task_handler()")
+    loop = inspect.getsource(consumer.loop)
+    assert "obj.create_task_handler()" in loop, changed("how its loop gets the handler")
+    start = inspect.getsource(celery.worker.consumer.Tasks)
+    assert "c.on_decode_error" in start, changed("Consumer.on_decode_error")
+
+
+def test_channel_errors_count_as_connection_errors(consumer):
+    compat.reconnect_on_channel_errors(consumer)
+    assert set(consumer.channel_errors) <= set(consumer.connection_errors)
+    source = inspect.getsource(Consumer.start)
+    assert "self.connection_errors" in source, changed("Consumer.connection_errors")
+
+
+def test_the_consumer_knows_its_tasks(consumer):
+    consumer.update_strategies()
+    assert compat.knows_task(consumer, "celery.accumulate"), changed("Consumer.strategies")
+    assert not compat.knows_task(consumer, "unknown")
+
+
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="older versions do not ask the result backend")
+def test_a_lost_process_asks_for_a_stored_success():
+    source = inspect.getsource(Request)
+    assert "self._success_was_stored()" in source, changed("Request._success_was_stored()")
