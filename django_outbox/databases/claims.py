@@ -37,6 +37,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware
 from django_outbox.messages import Message
 from django_outbox.routing import TopicSelection, pattern_regex
+from django_outbox.text import shortened
 
 #: A piece of SQL and its parameters, in their order.
 Fragment: TypeAlias = tuple[str, tuple[Any, ...]]
@@ -459,5 +460,5 @@ class Settled:
 
 def _storable(reason: str) -> str:
     """The reason as a text column takes it: bounded, without NUL and lone surrogates."""
-    text = reason[:LAST_ERROR_LENGTH].replace("\x00", "\ufffd")
+    text = shortened(reason, LAST_ERROR_LENGTH).replace("\x00", "\ufffd")
     return text.encode("utf-8", "replace").decode("utf-8")

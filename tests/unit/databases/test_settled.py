@@ -35,7 +35,8 @@ def test_a_delay_is_never_negative() -> None:
 
 def test_a_reason_is_made_to_fit_its_column() -> None:
     [failed] = Settled.of({1: Dead("\x00\ud800" + "ü" * 10_000)}).failed
-    assert failed.reason == "\ufffd?" + "ü" * (LAST_ERROR_LENGTH - 2)
+    assert failed.reason.startswith("\ufffd?ü")
+    assert len(failed.reason) == LAST_ERROR_LENGTH
 
 
 def test_every_lease_has_a_token_of_its_own() -> None:
