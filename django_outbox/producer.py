@@ -34,6 +34,7 @@ from django_outbox.event_types.sealing import seal_members, tag_of
 from django_outbox.exceptions import (
     DuplicateMessageId,
     EffectUndone,
+    InvalidIdentifier,
     InvalidPayload,
     InvalidSchedule,
     MessageTooLarge,
@@ -46,7 +47,15 @@ from django_outbox.models import OutboxMessage, Status
 from django_outbox.observers import carried_headers, is_observed
 from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind
 from django_outbox.signals import message_enqueued
+from django_outbox.tenants import (
+    TENANT_HEADER,
+    current_tenant,
+    scoped_id,
+    scoped_name,
+    sharing_tenant,
+)
 from django_outbox.validation import (
+    AGGREGATE_TYPE_LENGTH,
     Aggregate,
     aggregate_of,
     byte_length,
@@ -480,6 +489,12 @@ def _prepared(
         check_class(topic, schema_version, type(payload))
     identity = uuid7() if message_id is None else message_id_of(topic, message_id)
     aggregate_type, aggregate_id = aggregate_of(topic, aggregate)
+    if (tenant := current_tenant()) is not None:
+        headers = {**headers_of(topic, headers)[0], TENANT_HEADER: tenant}
+        if message_id is not None:
+            identity = stored_message_id(identity)
+        if aggregate_id:
+            aggregate_type = stored_aggregate_type(topic, aggregate_type)
     if sequence is not None:
         sequence = sequence_of(topic, sequence)
     due, wait = None, _NO_DELAY
@@ -532,6 +547,21 @@ def _prepared(
         is_fresh=message_id is None,
     )
     return row, _instance(row, payload, own_headers, alias)
+
+
+def stored_message_id(given: UUID) -> UUID:
+    """Return the id under which a caller's id is stored: tenants that share the outbox may choose equal ids."""
+    return scoped_id(given, sharing_tenant(OutboxMessage))
+
+
+def stored_aggregate_type(topic: str, given: str) -> str:
+    """Return the aggregate type as it is stored, so that one tenant's aggregate never blocks another's."""
+    stored = scoped_name(given, sharing_tenant(OutboxMessage))
+    if len(stored) > AGGREGATE_TYPE_LENGTH:
+        most = AGGREGATE_TYPE_LENGTH - len(stored) + len(given)
+        reason = f"may have at most {most} characters, because the tenant's name is appended."
+        raise InvalidIdentifier(topic, "aggregate type", reason)
+    return stored
 
 
 def _sealed(

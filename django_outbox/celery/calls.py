@@ -34,7 +34,7 @@ from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_
 from django_outbox.exceptions import InvalidIdentifier, UnsendableMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.observers import carried_headers
-from django_outbox.producer import insert, uuid7
+from django_outbox.producer import insert, stored_aggregate_type, uuid7
 from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic
 from django_outbox.validation import byte_length, headers_of, identifier_of, json_text
 
@@ -195,7 +195,7 @@ def _write(
         message_id,
         topic,
         schema_version=1,
-        aggregate_type="" if order_key is None else CELERY_TASKS,
+        aggregate_type="" if order_key is None else stored_aggregate_type(topic, CELERY_TASKS),
         aggregate_id="" if order_key is None else identifier_of(topic, ORDER_KEY, order_key),
         sequence=None,
         payload=payload_text,

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
+from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 from uuid import UUID
@@ -30,6 +31,7 @@ from django_outbox.consumers.inbox import (
     handling,
     inbox_alias,
     inbox_for,
+    inbox_name,
     inbox_row,
     process_once,
     processed_unbound,
@@ -58,6 +60,12 @@ from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
 from django_outbox.observers import Consuming, consuming
 from django_outbox.policies import RetryPolicy
 from django_outbox.signals import consumer_failed, notify
+from django_outbox.tenants import (
+    in_tenant_of,
+    scoped_id,
+    tenant_of,
+    unscoped,
+)
 
 logger = logging.getLogger("django_outbox.consumers")
 
@@ -227,6 +235,10 @@ class AttemptRecord:
 
         None: there is none, and the message can be handled.
         """
+        with self._in_tenant() as is_active:
+            return self._unfinished(max_attempts) if is_active else None
+
+    def _unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
         attempt = self._recorded_attempt()
         if not attempt or (self.is_kept and attempt < self.message.attempt):
             return None
@@ -246,8 +258,26 @@ class AttemptRecord:
     @contextmanager
     def recorded(self, attempt: int) -> Iterator[None]:
         """Record the attempt that is made in this block. What ends the process leaves the record."""
+        with (
+            self._in_tenant() as is_active,
+            self._recorded(attempt) if is_active else nullcontext(),
+        ):
+            yield
+
+    @contextmanager
+    def _in_tenant(self) -> Iterator[bool]:
+        """Activate the message's tenant. Yields False if that fails, which the attempt then reports."""
+        with ExitStack() as stack:
+            is_active = False
+            with suppress(Exception):
+                stack.enter_context(in_tenant_of(self.message))
+                is_active = True
+            yield is_active
+
+    @contextmanager
+    def _recorded(self, attempt: int) -> Iterator[None]:
         row = {
-            "message_id": self._message_id,
+            "message_id": self._record_id,
             "topic": self.message.topic[:255],
             "sequence": attempt,
         }
@@ -274,7 +304,7 @@ class AttemptRecord:
         row = {"message_id": self._message_id}
         try:
             with database.rolled_back():
-                database.insert_new(consumer.name, [row])
+                database.insert_new(inbox_name(consumer), [row])
         except (DatabaseError, MessageInProgress):
             # Also where nobody can tell: the database is away, or SQLite's file is locked.
             return True
@@ -283,7 +313,7 @@ class AttemptRecord:
     def _is_processed(self, consumer: Consumer) -> bool:
         try:
             processed = inbox_for(inbox_alias(consumer), consumer.mode)
-            return processed.contains(consumer.name, self.message)
+            return processed.contains(inbox_name(consumer), self.message)
         except Exception:  # a cache that is away raises errors of its own
             return False
 
@@ -303,13 +333,17 @@ class AttemptRecord:
         return self.message.identified().id
 
     @property
+    def _record_id(self) -> UUID:
+        return scoped_id(self._message_id, tenant_of(self.message))
+
+    @property
     def _alias(self) -> str:
         return inbox_alias(self.consumers[0])
 
     @property
     def _rows(self) -> ProcessedMessageQuerySet:
         rows = ProcessedMessage.objects.using(self._alias)
-        return rows.filter(consumer=self.name[:100], message_id=self._message_id)
+        return rows.filter(consumer=self.name[:100], message_id=self._record_id)
 
 
 # Batches: many messages in one transaction, taken apart where one of them is bad.
@@ -339,12 +373,47 @@ def process_batch(
     database is away, every message is a Failed of that kind and none is charged.
 
     With ``in_order`` nothing behind the first message that comes again is processed, or has a result.
+    One call of the handler never has messages of two tenants.
     """
-    batch = _Batch(declared, on_failure, in_order=in_order)
-    readable: list[_BatchItem] = []
+    results: dict[int, Result] = {}
+    for group in _by_tenant(messages, in_order=in_order):
+        with ExitStack() as stack:
+            problem = None
+            try:
+                stack.enter_context(in_tenant_of(group[0][1]))
+            except Exception as error:
+                problem = error
+            batch = _Batch(declared, on_failure, in_order=in_order)
+            if problem is None:
+                _read_and_process(batch, group, in_order=in_order)
+            else:
+                batch.fail_all(group, problem)
+        results |= batch.results
+        if batch.is_over or (in_order and batch.has_outage):
+            break
+    return [results[position] for position in sorted(results)]
+
+
+#: Messages with their positions among those received.
+_Group: TypeAlias = list[tuple[int, Message]]
+
+
+def _by_tenant(messages: Sequence[Message], *, in_order: bool) -> list[_Group]:
+    """Split the messages by tenant. With ``in_order``, only neighbours are grouped."""
+    if in_order:
+        runs = groupby(enumerate(messages), key=lambda each: tenant_of(each[1]))
+        return [list(run) for _, run in runs]
+    groups: dict[str | None, _Group] = {}
     for position, message in enumerate(messages):
+        groups.setdefault(tenant_of(message), []).append((position, message))
+    return list(groups.values())
+
+
+def _read_and_process(batch: _Batch, group: _Group, *, in_order: bool) -> None:
+    readable: list[_BatchItem] = []
+    for position, message in group:
         try:
-            readable.append(_BatchItem(position, message, declared))
+            readable.append(_BatchItem(position, message, batch.declared))
         except BaseException as error:
             if is_interrupt(error):
                 raise
@@ -355,7 +424,6 @@ def process_batch(
                 break
             batch.fail(position, message, error)
     batch.process_all(readable)
-    return [batch.results[position] for position in sorted(batch.results)]
 
 
 class _BatchItem:
@@ -365,7 +433,7 @@ class _BatchItem:
 
     def __init__(self, position: int, message: Message, declared: Consumer) -> None:
         self.position = position
-        self.message = read_message(message.identified(), open_sealed=declared.open)
+        self.message = read_message(unscoped(message.identified()), open_sealed=declared.open)
         self.row = inbox_row(self.message)
 
 
@@ -379,6 +447,7 @@ class _Batch:
         self.declared = declared
         self.alias = inbox_alias(declared)
         self.database = database_for(self.alias)
+        self._inbox_name = inbox_name(declared)
         self.results: dict[int, Result] = {}
         self._on_failure = on_failure
         self._outage: Failed | None = None
@@ -391,6 +460,17 @@ class _Batch:
         if self._in_order:
             disposition = disposition_of(failed, message.attempt, retry_policy(self.declared))
             self.is_over = not isinstance(disposition, GiveUp)
+
+    def fail_all(self, group: _Group, error: Exception) -> None:
+        """Record the same error for each message, as far as their order allows."""
+        for position, message in group:
+            if not self.is_over:
+                self.fail(position, message, error)
+
+    @property
+    def has_outage(self) -> bool:
+        """Whether messages were left unprocessed because a service is down."""
+        return self._outage is not None
 
     def process_all(self, received: Sequence[_BatchItem]) -> None:
         """Process them, no more at a time than the consumer takes."""
@@ -456,11 +536,11 @@ class _Batch:
         # By the ids as numbers, which are hashed and compared without a call of Python.
         first = {each.message.id.int: each for each in reversed(received)}
         messages = [each.message for each in first.values()]
-        for known in processed_unbound(self.alias, self.declared.name, messages):
+        for known in processed_unbound(self.alias, self._inbox_name, messages):
             del first[known.int]
         # In one order everywhere: two batches that share messages wait instead of deadlocking.
         rows = [first[number].row for number in sorted(first)]
-        inserted = self.database.insert_new(self.declared.name, rows, self._lock_timeout)
+        inserted = self.database.insert_new(self._inbox_name, rows, self._lock_timeout)
         return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
     def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
@@ -469,7 +549,7 @@ class _Batch:
             return new
         messages = [each.message for each in new]
         with self.database.lock_timeout(self._lock_timeout):
-            passed = advance_all(self.alias, self.declared.name, messages)
+            passed = advance_all(self.alias, self._inbox_name, messages)
         return [each for each, is_fresh in zip(new, passed, strict=True) if is_fresh]
 
     def _handle(self, messages: list[Message]) -> None:

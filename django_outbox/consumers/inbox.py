@@ -17,15 +17,22 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 
 from django.core.cache import BaseCache, caches
 from django.db import Error as DatabaseError
-from django.db import connections, router
+from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.policy import Failed, Failure, Processed
-from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
+from django_outbox.consumers.registry import (
+    MAX_NAME,
+    Consumer,
+    Handler,
+    Mode,
+    consumer_named,
+    is_registered,
+)
 from django_outbox.context import HandlingContext, context, fitted
-from django_outbox.databases import Database, database_for
+from django_outbox.databases import Database, alias_for, database_for
 from django_outbox.databases.errors import is_locked_file, lost_connection
 from django_outbox.encryption.exceptions import UnknownKey, provider_outage
 from django_outbox.error_details import error_message
@@ -41,6 +48,15 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from django_outbox.observers import Consuming, consuming
+from django_outbox.tenants import (
+    UnknownTenant,
+    current_tenant,
+    in_tenant_of,
+    scoped_id,
+    scoped_name,
+    sharing_tenant,
+    unscoped,
+)
 
 #: The sizes of the columns; a longer value could not be compared with what was stored.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
@@ -61,25 +77,28 @@ def process_once(
 
     ``handler`` stands in for the declared one; with it, any string is a name of a consumer.
     Raises ``UnknownConsumer`` for a name without a handler, ``MalformedMessage`` for a message that
-    has no usable identity.
+    has no usable identity, ``UnknownTenant`` for a message whose tenant does not exist.
     """
     declared = _resolve(consumer, handler)
-    message = message.identified()
+    message = unscoped(message.identified())
     work = Consuming(declared.name, (message,))
-    with consuming(work):
+    with consuming(work), in_tenant_of(message):
         processed = process(declared, message)
         work.processed = (processed,)
     return processed
 
 
 def process(declared: Consumer, message: Message) -> Processed:
-    """``process_once`` for a message that is identified already, without calling observers."""
+    """``process_once`` for a message that is identified already, without calling observers.
+
+    The message's tenant must be active.
+    """
     row = inbox_row(message)
     if declared.mode is Mode.SEEN:
         return _process_seen(declared, message, row)
     database = database_for(inbox_alias(declared))
     database.notice_lost_client()
-    if processed_unbound(database.alias, declared.name, [message]):
+    if processed_unbound(database.alias, inbox_name(declared), [message]):
         return Processed.DUPLICATE
     return database.retrying(lambda: _process_in_transaction(declared, message, row, database))
 
@@ -90,11 +109,11 @@ def _process_in_transaction(
     has_returned = False
     try:
         with effect_transaction(database, declared.name, [message]):
-            if not database.insert_new(declared.name, (row,)):
+            if not database.insert_new(inbox_name(declared), (row,)):
                 return Processed.DUPLICATE
             if declared.drop_stale:
                 with database.lock_timeout():
-                    is_fresh = advance(database.alias, declared.name, message)
+                    is_fresh = advance(database.alias, inbox_name(declared), message)
                 if not is_fresh:
                     return Processed.STALE
             effect = database.begin_effect()
@@ -144,7 +163,16 @@ def handling(consumer: str, message: Message) -> AbstractContextManager[Handling
 
 def inbox_alias(declared: Consumer) -> str:
     """The alias that the consumer's inbox rows are written to."""
-    return declared.database or router.db_for_write(ProcessedMessage)
+    return declared.database or alias_for(ProcessedMessage)
+
+
+def inbox_name(declared: Consumer) -> str:
+    """Return the name under which the consumer's inbox rows and cursors are stored.
+
+    If tenants share the inbox, it is ``consumer@tenant``, which keeps their equal ids apart.
+    """
+    tenant = current_tenant() if declared.database else sharing_tenant(ProcessedMessage)
+    return declared.name if tenant is None else fitted(scoped_name(declared.name, tenant), MAX_NAME)
 
 
 def inbox_row(message: Message) -> Mapping[str, object]:
@@ -165,10 +193,10 @@ def inbox_row(message: Message) -> Mapping[str, object]:
 
 def _process_seen(declared: Consumer, message: Message, row: Mapping[str, object]) -> Processed:
     seen = inbox_for(inbox_alias(declared), Mode.SEEN)
-    if seen.contains(declared.name, message):
+    if seen.contains(inbox_name(declared), message):
         return Processed.DUPLICATE
     handle(declared, message)
-    seen.add(declared.name, row)
+    seen.add(inbox_name(declared), row)
     return Processed.HANDLED
 
 
@@ -339,7 +367,8 @@ class InboxCache:
     @staticmethod
     def _key(consumer: str, message_id: object) -> str:
         # Names may hold what memcached refuses in a key; their hash does not.
-        return f"django_outbox:seen:{uuid5(NAMESPACE_URL, consumer).hex}:{message_id}"
+        name = scoped_id(uuid5(NAMESPACE_URL, consumer), current_tenant())
+        return f"django_outbox:seen:{name.hex}:{message_id}"
 
 
 def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
@@ -394,6 +423,9 @@ def failure_of(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.REJECTED, error.reason)
         case PostponeMessage():
             return Failed(Failure.POSTPONED, error.reason, error.delay)
+        case UnknownTenant():
+            # It is retried, because this process may not know of a new tenant yet.
+            return Failed(Failure.RAISED, f"UnknownTenant: {error}")
         case UnknownKey():
             return Failed(Failure.RAISED, f"{class_name(error)}: key {error.kid!r} {error.reason}")
         case _ if unreachable := provider_outage(error):

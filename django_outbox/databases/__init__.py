@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import lru_cache
 from importlib import import_module
 
 from django.apps import apps
 from django.db import NotSupportedError, connections, router
+from django.db.models import Model
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import Database
+from django_outbox.encryption.tenancy import Tenants, configured
 
 #: Django's vendor name -> the module's class.
 _VENDORS = {
@@ -21,7 +26,10 @@ _VENDORS = {
 #: As ``connection.vendor`` names them.
 KNOWN_VENDORS = tuple(_VENDORS)
 
-__all__ = ["KNOWN_VENDORS", "Database", "database_for", "outbox_alias"]
+__all__ = ["KNOWN_VENDORS", "Database", "alias_for", "database_for", "outbox_alias", "serving"]
+
+#: Set by ``serving``: the alias that the routers give for the outbox, and the alias that replaces it.
+_replaced: ContextVar[tuple[str, str] | None] = ContextVar("django_outbox_alias", default=None)
 
 
 def database_for(alias: str) -> Database:
@@ -31,9 +39,56 @@ def database_for(alias: str) -> Database:
 
 def outbox_alias() -> str:
     """The alias that outbox rows are written to: ``OUTBOX["DATABASE"]``, or what the routers say."""
-    return outbox_settings().database or router.db_for_write(
-        apps.get_model("django_outbox", "OutboxMessage")
-    )
+    return outbox_settings().database or alias_for(_outbox_model())
+
+
+def alias_for(model: type[Model]) -> str:
+    """Return the alias that one of this package's models is written to."""
+    alias = router.db_for_write(model)
+    replaced = _replaced.get()
+    return replaced[1] if replaced is not None and replaced[0] == alias else alias
+
+
+def serving(alias: str) -> AbstractContextManager[object]:
+    """Return a context manager for work on the outbox in this database, such as running its relay.
+
+    If the outbox belongs to one tenant, that tenant is active inside. If tenants share the outbox,
+    none is, so that a message without a tenant does not run in the caller's tenant.
+
+    Without ``OUTBOX_TENANTS``, an outbox in another database than the routers name now was written
+    while they chose that database. The tables that they keep beside the outbox, above all the inbox,
+    are then used in that database too.
+    """
+    hook, routed = configured(), outbox_alias()
+    if hook is None:
+        is_routed = bool(router.routers) and not outbox_settings().database
+        return _replacing(routed, alias) if is_routed and alias != routed else nullcontext()
+    if alias == routed:
+        return hook.activate(None) if hook.is_shared(_outbox_model()) else nullcontext()
+    return hook.activate(_owner(hook, alias))
+
+
+def _outbox_model() -> type[Model]:
+    return apps.get_model("django_outbox", "OutboxMessage")
+
+
+def _owner(hook: Tenants, alias: str) -> str | None:
+    """Return the tenant whose outbox is in this database, or None if there is not exactly one."""
+    owners = []
+    for name in list(hook.names()):
+        with hook.activate(name):
+            if outbox_alias() == alias:
+                owners.append(name)
+    return owners[0] if len(owners) == 1 else None
+
+
+@contextmanager
+def _replacing(routed: str, alias: str) -> Iterator[None]:
+    token = _replaced.set((routed, alias))
+    try:
+        yield
+    finally:
+        _replaced.reset(token)
 
 
 @lru_cache(maxsize=64)

@@ -16,7 +16,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
 from django.db import Error as DatabaseError
-from django.db import IntegrityError, router
+from django.db import IntegrityError
 from django.tasks import signals, task_backends
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
@@ -34,7 +34,7 @@ from django_outbox.consumers.registry import (
     is_registered,
     register_declared,
 )
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
@@ -47,6 +47,14 @@ from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRu
 from django_outbox.producer import enqueue, uuid7
 from django_outbox.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.signals import notify
+from django_outbox.tenants import (
+    TENANT_HEADER,
+    UnknownTenant,
+    current_tenant,
+    in_tenant_of,
+    scoped_id,
+    sharing_tenant,
+)
 from django_outbox.validation import json_text
 
 P = ParamSpec("P")
@@ -61,7 +69,9 @@ def enqueue_task(
 ) -> TaskResult[P, R]:
     """Write the call: in the current transaction, or else in one of its own."""
     __traceback_hide__ = True
-    message_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
+    given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
+    # The id that enqueue will store, to which encrypted arguments are bound.
+    message_id = scoped_id(given_id, sharing_tenant(OutboxMessage))
     arguments = normalize_json({"args": args, "kwargs": kwargs})
     database = database_for(outbox_alias())
     with nullcontext() if database.is_in_transaction else database.atomic():
@@ -76,7 +86,7 @@ def enqueue_task(
             "arguments": arguments,
         }
         _task(payload)  # found here, or by no worker
-        message = enqueue(topic, payload, message_id=message_id, available_at=task.run_after)
+        message = enqueue(topic, payload, message_id=given_id, available_at=task.run_after)
     result: TaskResult[P, R] = _result(message_id, topic, payload, message.created_at)
     signals.task_enqueued.send_robust(type(backend), task_result=result)
     return result
@@ -90,7 +100,9 @@ def find_result(result_id: str) -> TaskResult[..., Any]:
         raise TaskResultDoesNotExist(result_id) from None
     messages = OutboxMessage.objects.using(outbox_alias())
     message = messages.filter(message_id=message_id, topic__startswith=f"{DJANGO_TASKS}.").first()
-    if message is None:
+    tenant = current_tenant()
+    # A tenant must not read another tenant's arguments and results from a shared outbox.
+    if message is None or (tenant and message.headers.get(TENANT_HEADER, tenant) != tenant):
         raise TaskResultDoesNotExist(result_id)
     run = TaskRun.objects.using(_alias()).filter(message_id=message_id).first()
     status = _status(message, run)
@@ -103,7 +115,7 @@ def find_result(result_id: str) -> TaskResult[..., Any]:
 
 def _alias() -> str:
     """Runs are where the inbox is: a result commits with its task."""
-    return router.db_for_write(ProcessedMessage)
+    return alias_for(ProcessedMessage)
 
 
 def _status(message: OutboxMessage, run: TaskRun | None) -> TaskResultStatus:
@@ -247,7 +259,7 @@ def _require_key_provider(message: Message) -> None:
 def give_up(message: Message, reason: str) -> None:
     """End the run of a task whose message becomes a dead letter, unless it has ended."""
     __traceback_hide__ = True
-    with suppress(DatabaseError):
+    with suppress(DatabaseError, UnknownTenant), in_tenant_of(message):
         ended = (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
         runs = TaskRun.objects.using(_alias()).exclude(status__in=ended)
         run = runs.filter(message_id=message.id).first()

@@ -23,6 +23,7 @@ class EncryptionConfig(AppConfig):
             checks,
             debug,
             fingerprints,
+            key_checks,
             ordering,
             overwrites,
             queries,
@@ -32,6 +33,7 @@ class EncryptionConfig(AppConfig):
 
         autodetector.register()
         checks.register()
+        key_checks.register()
         queries.register()
         debug.install()
         uniqueness.install()

@@ -183,6 +183,13 @@ def extend_autodetector(extension: type) -> None:
     for module in (makemigrations, migrate):
         # Later apps subclass the module's MigrationAutodetector, not the command's attribute.
         module.MigrationAutodetector = module.Command.autodetector = found  # type: ignore[attr-defined]
+    # The migrate command of django-tenants names the autodetector again, and Django requires both to agree.
+    when_imported(
+        "django_tenants.management.commands.migrate_schemas",
+        lambda module: setattr(
+            module.MigrateSchemasCommand, "autodetector", makemigrations.Command.autodetector
+        ),
+    )
 
 
 class AutodetectorHooks:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from django.db import Error, IntegrityError, ProgrammingError, connections, router, transaction
+from django.db import Error, IntegrityError, connections, router, transaction
 from django.db.models.functions import Now
 
 from django_outbox.encryption import conf
@@ -22,8 +22,9 @@ from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.tenancy import detected
 
-_Use = tuple[str, str, str, str]
+_Use = tuple[str, str | None, str, str, str]
 
 CANARY_CONTEXT = "django_outbox_encryption.keyfingerprint.canary"
 CANARY = "canary"
@@ -33,7 +34,7 @@ KNOWN_FOR = 60.0
 #: Seconds until the next try where the fingerprint could not be read.
 _RETRY_AFTER = 5.0
 
-#: (database, ring, kid, fingerprint) that were compared and found right in this process, and when to
+#: (database, tenant, ring, kid, fingerprint) that were compared and found right in this process, and when to
 #: look again (monotonic seconds).
 _verified: dict[_Use, float] = {}
 #: Keys that this process has recorded and not yet seen committed.
@@ -44,8 +45,9 @@ _commit_hooks: dict[_Use, list[Any]] = {}
 #: Keys that had no fingerprint at a search, and when to check again (monotonic seconds).
 _absent: dict[_Use, float] = {}
 _ABSENT_FOR = 60.0
-#: PostgreSQL's SQLSTATE for a missing privilege; drivers raise the same class as for a missing table.
-_DENIED = "42501"
+#: PostgreSQL's SQLSTATE and MySQL's error number. Drivers raise one class for these and for a missing privilege.
+_NO_TABLE = ("42P01", 1146)
+_NO_COLUMN = ("42703", 1054)
 
 
 def _forget() -> None:
@@ -57,13 +59,19 @@ def _forget() -> None:
 conf.on_change.append(_forget)
 
 
+def _use(ring: Keyring, key: Key, using: str) -> _Use:
+    # Each tenant's schema may have its own table of fingerprints.
+    hook = detected()
+    return using, None if hook is None else hook.current(), ring.name, key.kid, key.fingerprint
+
+
 def verify_for_writing(ring: Keyring, using: str) -> Key:
     """The ring's primary key, known on the database to be the right one; recorded when it is new.
 
     Raises ``WrongKey``, or ``KeyDestroyed`` when the key was given up, a minute ago at the latest.
     """
     key = ring.primary
-    use = (using, ring.name, key.kid, key.fingerprint)
+    use = _use(ring, key, using)
     if _verified.get(use, 0.0) <= time.monotonic():
         _verify(ring, key, using, record=True)
     return key
@@ -76,7 +84,7 @@ def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
     """
     now = time.monotonic()
     for key in ring.active:
-        use = (using, ring.name, key.kid, key.fingerprint)
+        use = _use(ring, key, using)
         if _verified.get(use, 0.0) <= now and _absent.get(use, 0.0) <= now:
             _verify(ring, key, using, record=False)
     return ring.active
@@ -172,12 +180,19 @@ def unmark_destroyed(ring: Keyring, key: Key, using: str) -> None:
 
 def is_missing_table(error: Error) -> bool:
     """Whether the database says that a table is not there."""
-    # Not a subclass: Django's error about an aborted transaction is one.
-    if type(error) is not ProgrammingError:
-        return "no such table" in str(error)
+    return _code(error) in _NO_TABLE or "no such table" in str(error)
+
+
+def is_missing_column(error: Error) -> bool:
+    """Return whether the database says that a column does not exist."""
+    return _code(error) in _NO_COLUMN or "no such column" in str(error)
+
+
+def _code(error: Error) -> object:
+    if error.args and isinstance(error.args[0], int):
+        return error.args[0]
     cause = error.__cause__
-    state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-    return state != _DENIED
+    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 
 
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
@@ -200,7 +215,7 @@ def record_after_migrate(*, using: str, **kwargs: Any) -> None:
 
 def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
     home = _fingerprints_alias(using)
-    use = (using, ring.name, key.kid, key.fingerprint)
+    use = _use(ring, key, using)
     if _commit_hooks.get(use) is connections[home].run_on_commit:
         return
     now = time.monotonic()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from django_outbox.encryption import conf, fingerprints, rotation
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.keyrings import Keyring
+from django_outbox.encryption.keyrings import Keyring, KeyState
+from django_outbox.encryption.locations import Location
 from django_outbox.encryption.models import ExportedKey, KeyFingerprint
 from django_outbox.encryption.rotation import Census, Source, Task
+from django_outbox.encryption.survey import Inspectable, locations_of, survey
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +37,59 @@ class Unreadable:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class Undecryptable:
+    """Sampled values of one source that the key which they name did not decrypt."""
+
+    HINT: ClassVar[str] = (
+        "The keyring lacks the key that encrypted them or has another key under its id, or the values"
+        " are damaged or were encrypted for another field. Put the original key into the keyring."
+    )
+
+    source: str
+    location: str
+    kid: str
+    failed: int
+    tried: int
+
+    @property
+    def is_total(self) -> bool:
+        """Whether no sampled value under this key could be decrypted."""
+        return self.failed == self.tried
+
+    def __str__(self) -> str:
+        return (
+            f"{self.source} ({self.location}): {self.failed:,} of {self.tried:,} sampled values under"
+            f" the key {self.kid!r} could not be decrypted."
+        )
+
+
+def undecryptable(
+    source: Source, location: Location, kids: Collection[str] = ()
+) -> list[Undecryptable]:
+    """Try the keys on a sample of the source's values. The location's tenant must be active.
+
+    This does not rely on fingerprints, which a copy of the data may lack or have for the wrong key.
+    Keys that were disabled or destroyed on purpose are left out.
+    """
+    if not isinstance(source, Inspectable):
+        return []
+    off = {
+        key.kid for key in conf.keyring() if key.state in (KeyState.DISABLED, KeyState.DESTROYED)
+    }
+    counts = Counter(source.try_decrypting(location.alias, kids))
+    return [
+        Undecryptable(source.name, str(location), kid, failed, failed + counts[kid, True])
+        for (kid, is_decrypted), failed in sorted(counts.items())
+        if not is_decrypted and kid not in off
+    ]
+
+
 def unreadable(
-    source: str, using: str, counted: Census, rings: Mapping[str, Keyring | None]
+    source: str, location: Location, counted: Census, rings: Mapping[str, Keyring | None]
 ) -> Iterator[Unreadable]:
     """The keys that counted values name and these rings cannot use. None: the ring is not there."""
-    known = fingerprints.known_fingerprints(using)
+    known, using = fingerprints.known_fingerprints(location.alias), str(location)
     for name, ring in rings.items():
         kids = counted.index_kids if name == conf.INDEX else counted.kids
         for kid, count in sorted(kids.items()):
@@ -57,7 +108,7 @@ def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> lis
     by_name = {ring.name: ring for ring in rings}
     if not fingerprints.keys_are_missing(by_name.values(), using):
         return []
-    found = list(unreadable(source.name, using, source.census(using), by_name))
+    found = list(unreadable(source.name, Location(using), source.census(using), by_name))
     current = [each for each in found if by_name[each.keyring].primary.kid == each.kid]
     if len(current) == len(found):
         return found
@@ -84,8 +135,10 @@ class Export:
 
 def _exports(ring: Keyring) -> Iterator[Export]:
     exported: dict[tuple[str, str], set[str]] = {}
-    for alias in rotation.databases_with(ExportedKey):
-        for row in ExportedKey.objects.using(alias).order_by("topic", "recipient"):
+    for location in locations_of(ExportedKey):
+        with location.entered():
+            rows = list(ExportedKey.objects.using(location.alias).order_by("topic", "recipient"))
+        for row in rows:
             exported.setdefault((row.topic, row.recipient), set()).add(row.kid)
     active = [key.kid for key in ring.active]
     for (topic, recipient), kids in exported.items():
@@ -134,7 +187,18 @@ class KeyReport:
             yield f"PROBLEM {problem}"
 
 
-def key_report(*, count: bool = True) -> KeyReport:
+def _verified(
+    source: Source, location: Location, counted: Census, rings: Mapping[str, Keyring]
+) -> tuple[list[Unreadable], list[Undecryptable]]:
+    """Return the values that have no usable key, and the other values that failed to decrypt."""
+    wanted = {name: rings.get(name) for name in conf.RINGS}
+    lost = list(unreadable(source.name, location, counted, wanted))
+    kids = set(counted.kids) - {each.kid for each in lost if each.keyring == conf.DEFAULT}
+    failed = undecryptable(source, location, kids) if kids else []
+    return lost, [each for each in failed if each.kid in kids]
+
+
+def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport:
     """Look at the rings, the fingerprints and, where values are counted, at every source."""
     rings: dict[str, Keyring] = {}
     problems: list[str] = []
@@ -160,22 +224,28 @@ def key_report(*, count: bool = True) -> KeyReport:
         }
         for ring in rings.values()
     }
-    for alias in rotation.databases_with(KeyFingerprint):
-        for (name, kid), row in fingerprints.known_fingerprints(alias).items():
+    for location in locations_of(KeyFingerprint):
+        with location.entered():
+            recorded = fingerprints.known_fingerprints(location.alias)
+        for (name, kid), row in recorded.items():
             if kid in keys.get(name, {}):
                 known, ring = keys[name][kid], rings[name]
                 known["first_used_at"] = known["first_used_at"] or row.first_used_at
                 wrong = fingerprints.key_mismatch(row, ring.keys[kid], ring)
                 if wrong is not None:
-                    problems.append(f"{wrong} (database {alias})")
-    values = rotation.census() if count else {}
-    lost = [
-        each
-        for source, by_database in values.items()
-        for using, counted in by_database.items()
-        for each in unreadable(
-            source, using, counted, {name: rings.get(name) for name in conf.RINGS}
-        )
-    ]
+                    problems.append(f"{wrong} (database {location})")
+    values: dict[str, dict[str, Census]] = {}
+    lost: list[Unreadable] = []
+    if count:
+        surveyed = survey(rotation.sources(), ignore=ignore)
+        values = rotation.census(surveyed)
+        problems += map(str, surveyed.gaps)
+        for source in rotation.sources():
+            for location in surveyed.found[source.name]:
+                counted = values[source.name][str(location)]
+                with location.entered():
+                    without_key, failed = _verified(source, location, counted, rings)
+                lost += without_key
+                problems += (f"{each} {each.HINT}" for each in failed)
     exports = list(_exports(rings[conf.DEFAULT])) if conf.DEFAULT in rings else []
     return KeyReport(keys, topics, exports, values, [*problems, *map(str, lost)], lost)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import chain
@@ -18,12 +18,9 @@ from typing import Any, Protocol
 
 from django.core.exceptions import ValidationError
 from django.db import (
-    DEFAULT_DB_ALIAS,
-    DatabaseError,
     IntegrityError,
     OperationalError,
     connections,
-    router,
     transaction,
 )
 from django.db.models import (
@@ -31,6 +28,7 @@ from django.db.models import (
     Case,
     Count,
     ExpressionWrapper,
+    Model,
     Q,
     Value,
     When,
@@ -52,9 +50,11 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.keyrings import KID_LENGTH, Key, KeyState
+from django_outbox.encryption.locations import all_rows, database_identity, databases_with
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.queries import stored_text
+from django_outbox.encryption.survey import Survey, locations_of, survey
 
 # What a source is, and what it says of its values.
 
@@ -120,7 +120,10 @@ class Source(Protocol):
     name: str
 
     def databases(self) -> Iterable[str]:
-        """The aliases of the databases that hold values of this source."""
+        """The aliases of the databases that hold values of this source.
+
+        In a project with tenants, this is called once with no tenant active and once for each tenant.
+        """
         ...
 
     def census(self, using: str) -> Census:
@@ -153,68 +156,9 @@ def sources() -> list[Source]:
     return [*sorted(columns, key=lambda source: source.name), *_registered.values()]
 
 
-def databases_with(model: Any) -> Iterator[str]:
-    """The databases on which the model's table exists, each under one alias, and no replica.
-
-    The one that the model is written to goes first, then "default".
-    """
-    seen: set[tuple[str, ...]] = set()
-    home = router.db_for_write(model)
-    for alias in sorted(connections, key=lambda alias: (alias != home, alias != DEFAULT_DB_ALIAS)):
-        # A router may keep migrations off a database that the model is written to.
-        if alias != home and (not router.allow_migrate_model(alias, model) or _is_replica(alias)):
-            continue
-        if _identity(alias) not in seen and _has_table(model, alias):
-            seen.add(_identity(alias))
-            yield alias
-
-
-def _is_replica(alias: str) -> bool:
-    """Whether the database only follows another one, which has its values too.
-
-    Settings say so (``TEST["MIRROR"]``), or the server does. PostgreSQL's ``transaction_read_only`` would
-    also be true of an archive, whose values hold their keys.
-    """
-    connection = connections[alias]
-    mirrored = connection.settings_dict["TEST"].get("MIRROR")
-    if mirrored and _identity(mirrored) != _identity(alias):
-        return True
-    probe = {
-        "postgresql": "SELECT pg_is_in_recovery()",
-        "mysql": "SELECT @@GLOBAL.read_only",
-    }.get(connection.vendor)
-    if probe is None:
-        return False
-    with connection.cursor() as cursor:
-        cursor.execute(probe)
-        # MariaDB answers by a word from version 12 on.
-        return cursor.fetchone()[0] not in (0, "OFF")
-
-
 def is_on(source: Source, alias: str) -> bool:
     """Whether the database of this alias holds values of the source, and is no replica."""
-    return any(_identity(using) == _identity(alias) for using in source.databases())
-
-
-def _has_table(model: Any, alias: str) -> bool:
-    if model._meta.db_table in connections[alias].introspection.table_names():
-        return True
-    # Introspection omits tables of other schemas, and some systems lower-case the names: so query the
-    # table. The keys of an overlooked table could be destroyed while in use.
-    try:
-        with transaction.atomic(using=alias):
-            model._base_manager.using(alias).exists()
-    except DatabaseError as error:
-        if not fingerprints.is_missing_table(error):
-            raise
-        return False
-    return True
-
-
-def _identity(alias: str) -> tuple[str, ...]:
-    """The server and the name of a database: equal for two aliases of the same one."""
-    settings = connections[alias].settings_dict
-    return tuple(str(settings[key]) for key in ("ENGINE", "HOST", "PORT", "NAME"))
+    return any(database_identity(using) == database_identity(alias) for using in source.databases())
 
 
 # Re-encrypt a source.
@@ -265,12 +209,16 @@ def _steps(source: Source, task: Task) -> Iterator[Step]:
             time.sleep(task.pause.total_seconds())
 
 
-def census() -> dict[str, dict[str, Census]]:
-    """Every source's values, by source and database."""
-    return {
-        source.name: {using: source.census(using) for using in source.databases()}
-        for source in sources()
-    }
+def census(surveyed: Survey | None = None) -> dict[str, dict[str, Census]]:
+    """Count every source's values, by source and location."""
+    found = (surveyed or survey(sources())).found
+    counts: dict[str, dict[str, Census]] = {}
+    for source in sources():
+        counts[source.name] = {}
+        for location in found[source.name]:
+            with location.entered():
+                counts[source.name][str(location)] = source.census(location.alias)
+    return counts
 
 
 # Destroy a key.
@@ -280,14 +228,21 @@ def census() -> dict[str, dict[str, Census]]:
 NOTICED_AFTER = fingerprints.KNOWN_FOR + 30
 
 
-def destroy(ring_name: str, kid: str, wait: Callable[[float], None] = time.sleep) -> Key:
+def destroy(
+    ring_name: str,
+    kid: str,
+    wait: Callable[[float], None] = time.sleep,
+    *,
+    ignore: Collection[str] = (),
+) -> Key:
     """Destroy a key: its fingerprint stays, so that the id cannot come back unnoticed.
 
     Processes with an older keyring may still seal under it. So it is marked first, and counted again
     when all of them have noticed: ``wait`` is called with the seconds that takes.
 
     Returns what is to stand in the keyring in its place; the key itself is removed there, by a
-    person. Raises ``StillInUse`` while one value names it, ``KeyringError`` for the primary key; then,
+    person. Raises ``StillInUse`` while one value names it or a table cannot be inspected
+    (``ignore`` names those to accept), ``KeyringError`` for the primary key; then,
     and when it is interrupted, the key is as it was. Killed, it leaves a key that seals nothing and
     still opens: run again, it ends its work or takes the mark back.
     """
@@ -299,25 +254,28 @@ def destroy(ring_name: str, kid: str, wait: Callable[[float], None] = time.sleep
         raise KeyringError(
             "is the primary key. Make another one primary first.", kid=kid, place=ring_name
         )
-    aliases = list(databases_with(KeyFingerprint))
+    marked = locations_of(KeyFingerprint)
     try:
         # Before the mark too: whoever rightly seals under the key is not to be stopped.
-        _refuse_used(ring_name, kid)
-        for alias in aliases:
-            fingerprints.mark_destroyed(ring, key, alias)
+        _refuse_used(ring_name, kid, ignore)
+        for location in marked:
+            with location.entered():
+                fingerprints.mark_destroyed(ring, key, location.alias)
         wait(NOTICED_AFTER)
-        _refuse_used(ring_name, kid)
+        _refuse_used(ring_name, kid, ignore)
     except BaseException:
         if key.state is not KeyState.DESTROYED:
-            for alias in aliases:
-                fingerprints.unmark_destroyed(ring, key, alias)
+            for location in marked:
+                with location.entered():
+                    fingerprints.unmark_destroyed(ring, key, location.alias)
         raise
     return Key.destroyed(kid, key.fingerprint)
 
 
-def _refuse_used(ring_name: str, kid: str) -> None:
+def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
+    surveyed = survey(sources(), everywhere=True, ignore=ignore)
     in_use: Counter[str] = Counter()
-    for name, by_database in census().items():
+    for name, by_database in census(surveyed).items():
         for counted in by_database.values():
             kids = counted.index_kids if ring_name == conf.INDEX else counted.kids
             in_use[name] += kids.get(kid, 0)
@@ -327,6 +285,13 @@ def _refuse_used(ring_name: str, kid: str) -> None:
         raise StillInUse(
             f"is in use: {where}. Run outbox_reencrypt{option} first. What it leaves alone, published"
             " messages for example, has to be pruned.",
+            kid=kid,
+            place=ring_name,
+        )
+    if surveyed.gaps:
+        gaps = "\n".join(map(str, surveyed.gaps))
+        raise StillInUse(
+            f"may still be in use, because not all values could be counted.\n{gaps}",
             kid=kid,
             place=ring_name,
         )
@@ -346,6 +311,8 @@ class FieldSource:
     def __init__(self, field: EncryptedField) -> None:
         self.field = field
         self.name = f"{field.model._meta.label_lower}.{field.name}"
+        self.columns: Sequence[tuple[type[Model], str]] = [(field.model, str(field.column))]
+        self.marker: str = crypto.PREFIX
         self._stored = stored_text(field)
 
     def databases(self) -> Iterable[str]:
@@ -425,7 +392,7 @@ class FieldSource:
     def stored(self, using: str, *, sample: bool = False) -> Iterator[str]:
         """The stored texts, unopened: all, or those of the table's first and last rows."""
         if sample:
-            rows = self.field.model._base_manager.using(using).values_list("pk", self._stored)
+            rows = all_rows(self.field.model, using).values_list("pk", self._stored)
             # NULL is skipped here: filtering a sparse column would make the database scan the table.
             ends = chain(rows.order_by("pk")[:_SAMPLE], rows.order_by("-pk")[:_SAMPLE])
             yield from (raw for _, raw in ends if raw is not None)
@@ -435,6 +402,25 @@ class FieldSource:
         while batch := _batch(rows, after, 2000):
             yield from (raw for _, raw in batch)
             after = batch[-1][0]
+
+    def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
+        """Decrypt the table's first and last values, and the first and last ones under each of these keys."""
+        __traceback_hide__ = True
+        sample = set(self.stored(using, sample=True))
+        for kid in kids:
+            rows = self._rows(using).filter(_token_starts_with(self._stored, crypto.header(kid)))
+            for order in ("pk", "-pk"):
+                sample.update(rows.order_by(order).values_list(self._stored, flat=True)[:_SAMPLE])
+        ring = keyring()
+        for raw in sample:
+            if not crypto.is_well_formed(raw) or self.field.is_clear(raw, using):
+                continue
+            try:
+                open_stored(raw, ring, self.field.seal_context)
+            except EncryptionError:
+                yield _kids_in(raw)[0], False
+            else:
+                yield _kids_in(raw)[0], True
 
     def has_wrong_tag(self, raw: str, using: str) -> bool:
         """Whether look-ups miss this value: it has no tag, or one that other normalisers made.
@@ -465,7 +451,7 @@ class FieldSource:
         return not (task.index and self.has_wrong_tag(raw, task.using))
 
     def _rows(self, using: str) -> Any:
-        rows = self.field.model._base_manager.using(using)
+        rows = all_rows(self.field.model, using)
         return rows.exclude(**{f"{self.field.name}__isnull": True})
 
     def _names_primary_keys(self, task: Task) -> Q:

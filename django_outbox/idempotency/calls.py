@@ -20,7 +20,7 @@ from django.db.models import F, Model, Q, QuerySet
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context
-from django_outbox.databases import database_for
+from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.error_details import error_summary
 from django_outbox.exceptions import (
@@ -32,6 +32,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
+from django_outbox.tenants import current_tenant, scoped_id
 from django_outbox.text import shortened
 from django_outbox.validation import MAX_DEPTH
 
@@ -152,8 +153,9 @@ def once_outside(
         raise ValueError(f"name has more than {MAX_NAME} characters.")
     if lease <= timedelta(0):
         raise ValueError("lease must be longer than the call can take.")
-    alias = using or router.db_for_write(ExternalCall)
-    message_id = _stored_id(alias, message.identified(), name)
+    alias = using or alias_for(ExternalCall)
+    # Tenants may use equal message ids, and the other system must not take their calls for one.
+    message_id = scoped_id(_stored_id(alias, message.identified(), name), current_tenant())
     return _CallReservation(alias, message_id, name, lease).make(call, look_up)
 
 
@@ -169,7 +171,7 @@ def _stored_id(alias: str, message: Message, name: str) -> UUID:
     if not ExternalCall.objects.using(alias).filter(**noted, name=name).exists():
         return message.id
     # A call has no topic. Where the inbox knows that it was for another one, it was another event's.
-    inbox = ProcessedMessage.objects.using(router.db_for_write(ProcessedMessage))
+    inbox = ProcessedMessage.objects.using(alias_for(ProcessedMessage))
     return message.id if inbox.filter(**noted).exclude(topic=message.topic).exists() else unbound
 
 
@@ -408,7 +410,7 @@ def _from_stored(outcome: Any) -> Any:
 
 def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
     """The unresolved calls of each database that this project's consumers are known to write to."""
-    aliases = {router.db_for_write(ExternalCall), *map(inbox_alias, all_consumers())}
+    aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
     for alias in sorted(aliases):
         if router.allow_migrate_model(alias, ExternalCall):
             # The redundant condition on the state lets the planner use the index.

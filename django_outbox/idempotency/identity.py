@@ -25,6 +25,7 @@ from django.http.multipartparser import MultiPartParser, MultiPartParserError
 from django.utils.datastructures import MultiValueDict
 
 from django_outbox.idempotency import compat
+from django_outbox.tenants import current_tenant
 
 _CHUNK = 64 * 1024
 #: Characters; Stripe's bound.
@@ -67,6 +68,8 @@ def identify(request: HttpRequest, key: str, scope: str) -> RequestIdentity:
     __traceback_hide__ = True  # from error reports: the scope may be somebody's credentials
     plain = compat.django_request(request) or request
     parts = [scope, plain.method or "", plain.path, key]
+    if (tenant := current_tenant()) is not None:
+        parts.append(tenant)  # User 7 of one tenant is not user 7 of another.
     fingerprint = hmac.new(key.encode(), digestmod=hashlib.sha256)
     fingerprint.update(_packed([plain.META.get("QUERY_STRING", ""), plain.content_type or ""]))
     for piece in _content(request, plain):

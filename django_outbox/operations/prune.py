@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from time import monotonic
@@ -22,9 +22,16 @@ from django.db.models import Q, QuerySet
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
+from django_outbox.encryption.locations import (
+    database_identity,
+    has_table,
+    is_configured,
+    table_identity,
+)
+from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.models import (
     ExternalCall,
     OutboxMessage,
@@ -36,6 +43,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.archive import ArchiveInUse, configured_archive, parts_by_size
 from django_outbox.signals import send_messages_pruned
+from django_outbox.tenants import current_tenant
 
 logger = logging.getLogger(__name__)
 
@@ -90,26 +98,29 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
     archive = configured_archive()
     counts = Counter[str]()
     others_at_work, is_complete, partitions = False, True, 0
-    dropped = _NONE
+
+    def prune_database(alias: str) -> None:
+        nonlocal others_at_work, is_complete, partitions
+        with database_for(alias).one_at_a_time("prune") as is_alone:
+            if not is_alone:
+                others_at_work = True
+                return
+            months, dropped = _months(alias), _NONE
+            if months is not None:
+                names = _drop_months(months, archive is not None, dry_run=dry_run)
+                partitions += len(names)
+                dropped = months.rows_of(names) if dry_run else _NONE
+            for rows in _due_rows(alias, archive, is_partitioned=months is not None):
+                if dry_run:
+                    # What goes with its month is not deleted row by row.
+                    is_message = rows.due.model is OutboxMessage
+                    due = rows.due.exclude(dropped) if is_message else rows.due
+                    counts[rows.name] += due.count()
+                else:
+                    is_complete &= _delete(rows, chunk, ends, counts)
+
     try:
-        for alias in _aliases():
-            with database_for(alias).one_at_a_time("prune") as is_alone:
-                if not is_alone:
-                    others_at_work = True
-                    continue
-                months = _months(alias)
-                if months is not None:
-                    names = _drop_months(months, archive is not None, dry_run=dry_run)
-                    partitions += len(names)
-                    dropped = months.rows_of(names) if dry_run else _NONE
-                for rows in _due_rows(alias, archive, is_partitioned=months is not None):
-                    if dry_run:
-                        # What goes with its month is not deleted row by row.
-                        is_message = rows.due.model is OutboxMessage
-                        due = rows.due.exclude(dropped) if is_message else rows.due
-                        counts[rows.name] += due.count()
-                    else:
-                        is_complete &= _delete(rows, chunk, ends, counts)
+        _in_each_database(prune_database)
     finally:
         if not dry_run:
             send_messages_pruned(dict(counts))
@@ -118,22 +129,56 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
     )
 
 
+def _in_each_database(work: Callable[[str], None]) -> None:
+    """Call ``work`` once for each set of tables: the active tenant's, or else those of all tenants.
+
+    If a tenant's database fails, the other tenants are pruned before the error is raised.
+    """
+    hook = configured()
+    if hook is None or hook.current() is not None:
+        for alias in _aliases():
+            work(alias)
+        return
+    done: set[tuple[tuple[str, ...], bool]] = set()
+    errors: list[DatabaseError] = []
+    for tenant in [*hook.names(), None]:
+        try:
+            with hook.activate(tenant):
+                for alias in filter(is_configured, _aliases()):
+                    tables = table_identity(ProcessedMessage, alias)
+                    is_outbox = alias == outbox_alias()
+                    is_done = (tables, True) in done or (tables, is_outbox) in done
+                    if not is_done and _is_migrated_to(alias):
+                        work(alias)
+                        done.add((tables, is_outbox))
+        except UnknownTenant:
+            continue  # It was deleted in the meantime.
+        except DatabaseError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+
+
+def _is_migrated_to(alias: str) -> bool:
+    """Return False if the tables are meant to exist only for tenants, and no tenant is active."""
+    return router.allow_migrate_model(alias, ProcessedMessage) or has_table(ProcessedMessage, alias)
+
+
 def _aliases() -> list[str]:
     """The databases to prune: those that are known to be written to, and all others with an inbox.
 
     A view, a task or a call may name any alias for its own, and this process need not have loaded it.
     """
-    of_models = {router.db_for_write(model) for model in _INBOX}
-    known = {outbox_alias(), *of_models, *map(inbox_alias, all_consumers())}
-    servers = {_server(alias) for alias in known}
-    others = [alias for alias in connections if _server(alias) not in servers and _has_inbox(alias)]
+    known = {outbox_alias(), *map(alias_for, _INBOX), *map(inbox_alias, all_consumers())}
+    if current_tenant() is not None:
+        return sorted(known)
+    servers = {database_identity(alias) for alias in known}
+    others = [
+        alias
+        for alias in filter(is_configured, connections)
+        if database_identity(alias) not in servers and _has_inbox(alias)
+    ]
     return sorted(known) + sorted(others)
-
-
-def _server(alias: str) -> tuple[Any, ...]:
-    """The server and the name of a database: equal for two aliases of the same one."""
-    settings = connections[alias].settings_dict
-    return tuple(str(settings[key]) for key in ("ENGINE", "HOST", "PORT", "NAME"))
 
 
 def _has_inbox(alias: str) -> bool:

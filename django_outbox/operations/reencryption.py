@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Case, F, Q, TextField, When
+from django.db.models import Case, F, Model, Q, TextField, When
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
@@ -34,6 +34,7 @@ from django_outbox.encryption.jwe import (
     seal_member,
     wrap,
 )
+from django_outbox.encryption.locations import databases_with, has_table, is_configured
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
@@ -61,10 +62,40 @@ class PayloadSource:
     """The sealed members of outbox messages, and their index tags."""
 
     name = "django_outbox.outboxmessage.payload"
+    columns: Sequence[tuple[type[Model], str]] = (
+        (OutboxMessage, "payload"),
+        (TaskRun, "return_value"),
+    )
+    marker: str = WRAPPER
 
     def databases(self) -> Iterable[str]:
-        """Where the outbox is."""
-        return [outbox_alias()]
+        """Return the outbox's database, and every other one that has messages or task results."""
+        home = outbox_alias()
+        first = [home] if is_configured(home) and has_table(OutboxMessage, home) else []
+        return dict.fromkeys([*first, *databases_with(OutboxMessage), *databases_with(TaskRun)])
+
+    def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
+        """Decrypt fields of the oldest pending or dead messages, and of others under these keys."""
+        __traceback_hide__ = True
+        ring, tried = keyring(), Counter[str]()
+        for position, row in enumerate(_rows(using, _PENDING_OR_DEAD)):
+            if position >= _CHUNK and all(tried[kid] for kid in kids):
+                return
+            for member in _own_members(row):
+                token = member.value[WRAPPER]
+                try:
+                    kid = member_kid(token)
+                except EncryptionError:
+                    continue  # It names no key, and the census counts it as damaged.
+                if tried[kid] < _CHUNK:
+                    tried[kid] += 1
+                    try:
+                        place = member_place(token) or member.place(row.topic, row.message_id)
+                        open_member(token, keyring=ring, **place)
+                    except EncryptionError:
+                        yield kid, False
+                    else:
+                        yield kid, True
 
     def census(self, using: str) -> Census:
         """Count by the keys that members and tags name. Opens nothing."""
@@ -174,6 +205,8 @@ def _rows(using: str, which: Q) -> Iterator[_Row]:
 
 
 def _batch(using: str, which: Q, after: int, limit: int) -> list[_Row]:
+    if not after and not has_table(OutboxMessage, using):
+        return []  # This database has only the task results.
     marked = {each.topic for each in all_event_types() if each.has_personal}
     # Chosen in the column and not in the WHERE: each batch then is a piece of the primary key's index.
     payload = Case(When(_may_be_sealed("payload") | Q(topic__in=marked), then=F("payload")))
@@ -218,6 +251,8 @@ def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
 
 def _result_kids(using: str) -> Iterator[str]:
     """The key that each sealed result of a task names. Results go with their messages."""
+    if not has_table(TaskRun, using):
+        return
     after = 0
     runs = TaskRun.objects.using(using).filter(_may_be_sealed("return_value")).order_by("pk")
     values = runs.values_list("pk", "return_value")

@@ -23,7 +23,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.batches import Batch, Claimed, Limits
 from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases import Database, database_for, outbox_alias, serving
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.log_repeats import counting_repeats
@@ -349,7 +349,7 @@ class Relay:
             partial(prolong_lease, self.database),
             self._beat_in_background,
         )
-        with closing(self._in_flight):
+        with serving(self.database.alias), closing(self._in_flight):
             yield
             while self._in_flight and monotonic() < self._stop_deadline:
                 self._settle_next(_RECEIPTS_WAIT)

@@ -6,11 +6,24 @@ without the outbox.
 
 from __future__ import annotations
 
+from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django.core.management.base import CommandError
 from django.db import InterfaceError, InternalError, OperationalError, ProgrammingError
+
+
+def add_ignore_argument(parser: ArgumentParser) -> None:
+    """Add ``--ignore``, with which an operator accepts a place that the command cannot inspect."""
+    parser.add_argument(
+        "--ignore",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="a schema, database alias or source that the command cannot inspect and that holds no"
+        " values of this project; may be given several times",
+    )
 
 
 @contextmanager

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from contextlib import nullcontext
 from typing import Any
 
 from django.core.management.base import BaseCommand
+from django.db import connections
 
+from django_outbox.databases import serving
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.operations.prune import prune
 
@@ -21,10 +24,14 @@ class Command(BaseCommand):
         parser.add_argument(
             "--max-seconds", type=float, default=None, help="Begin nothing new after that long."
         )
+        parser.add_argument(
+            "--database", choices=list(connections), help="The alias of the outbox's database."
+        )
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        with outbox_errors_in_words():
+        alias = options["database"]
+        with outbox_errors_in_words(), serving(alias) if alias else nullcontext():
             pruned = prune(max_seconds=options["max_seconds"], dry_run=options["dry_run"])
         verb = "Due" if options["dry_run"] else "Deleted"
         self.stdout.write(

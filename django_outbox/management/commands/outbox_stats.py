@@ -13,6 +13,7 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
+from django_outbox.databases import outbox_alias, serving
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.operations.states import MessageState, explain
 from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats, collect_stats
@@ -68,7 +69,8 @@ class Command(BaseCommand):
             _fail_if_too_old(stats, options["max_age"])
 
     def _show(self, alias: str | None, options: dict[str, Any]) -> Stats:
-        stats = collect_stats(database=alias).with_dead_letters()
+        with serving(alias or outbox_alias()):
+            stats = collect_stats(database=alias).with_dead_letters()
         if options["json"]:
             self.stdout.write(json.dumps(stats.as_json()))
         else:

@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 
 from django_outbox.databases import Database
-from django_outbox.encryption.rotation import _is_replica
+from django_outbox.encryption.locations import is_replica
 
 pytestmark = pytest.mark.parametrize("database", ["mysql"], indirect=True)
 
@@ -23,5 +23,5 @@ def test_mariadb_12_answers_by_a_word(database: Database, answer: str, is_read_o
 
     with connection.execute_wrapper(answering):
         assert database.is_read_only is is_read_only
-        assert _is_replica("default") is is_read_only
+        assert is_replica("default") is is_read_only
     assert not database.is_read_only

@@ -16,8 +16,8 @@ from django.db.models import Model
 
 from django_outbox.databases import Database
 from django_outbox.encryption.keyrings import Key, KeyState, entry_of
+from django_outbox.encryption.locations import databases_with
 from django_outbox.encryption.models import KeyFingerprint
-from django_outbox.encryption.rotation import databases_with
 
 #: Random keys of this session, by id.
 SECRETS: dict[str, bytes] = {}

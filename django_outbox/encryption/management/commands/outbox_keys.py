@@ -6,10 +6,12 @@ import json
 import os
 import time
 from argparse import ArgumentParser
+from collections.abc import Collection
 from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import close_old_connections
 
@@ -17,8 +19,9 @@ from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.key_report import key_report
 from django_outbox.encryption.keyrings import KEY_BYTES, Key, KeyState, entry_of
-from django_outbox.encryption.management import database_errors_in_words
+from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
 from django_outbox.encryption.models import ExportedKey
+from django_outbox.encryption.tenancy import UnknownTenant
 
 
 class Command(BaseCommand):
@@ -40,6 +43,7 @@ class Command(BaseCommand):
         )
         status = actions.add_parser("status", help="the keys, and how many values name each")
         status.add_argument("--json", action="store_true", help="for programs")
+        add_ignore_argument(status)
         export = actions.add_parser(
             "export", help="print a topic's key as a JWK; whoever has it opens the topic's members"
         )
@@ -57,6 +61,7 @@ class Command(BaseCommand):
         # Another name than --kid of the others: call_command() would mix them up.
         destroy.add_argument("given_up", metavar="KID")
         destroy.add_argument("--ring", choices=conf.RINGS, default=conf.DEFAULT)
+        add_ignore_argument(destroy)
 
     @database_errors_in_words()
     def handle(self, *args: Any, action: str, **options: Any) -> None:
@@ -66,12 +71,12 @@ class Command(BaseCommand):
                 case "generate":
                     self.generate(options["kid"], KeyState(options["state"]))
                 case "status":
-                    self.status(as_json=options["json"])
+                    self.status(as_json=options["json"], ignore=options["ignore"])
                 case "export":
                     self.export(options["topic"], options["kid"], options["recipient"])
                 case "destroy":
-                    self.destroy(options["ring"], options["given_up"])
-        except EncryptionError as error:
+                    self.destroy(options["ring"], options["given_up"], options["ignore"])
+        except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
 
     def generate(self, kid: str | None, state: KeyState) -> None:
@@ -90,9 +95,9 @@ class Command(BaseCommand):
             ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
         self.stdout.write(json.dumps(jwk))
 
-    def status(self, *, as_json: bool) -> None:
+    def status(self, *, as_json: bool, ignore: Collection[str] = ()) -> None:
         """Print what there is. Fails where something is wrong."""
-        report = key_report()
+        report = key_report(ignore=ignore)
         if as_json:
             self.stdout.write(json.dumps(asdict(report), default=str, indent=2))
         else:
@@ -100,7 +105,7 @@ class Command(BaseCommand):
         if report.problems:
             raise CommandError("; ".join(report.problems))
 
-    def destroy(self, ring: str, kid: str) -> None:
+    def destroy(self, ring: str, kid: str, ignore: Collection[str] = ()) -> None:
         """Mark it destroyed, and say what has to be done by hand."""
 
         def wait(seconds: float) -> None:
@@ -114,7 +119,7 @@ class Command(BaseCommand):
                 # Idle for so long, a connection may have been ended on the way to the server.
                 close_old_connections()
 
-        tombstone = rotation.destroy(ring, kid, wait)
+        tombstone = rotation.destroy(ring, kid, wait, ignore=ignore)
         self.stdout.write(
             f"No value names {kid!r}. Put this in its place in the keyring {ring!r}, everywhere. When"
             " outbox_keys status then finds no value that names it, destroy every copy of the key:\n"

@@ -13,9 +13,11 @@ from django.db import connections
 
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.key_report import find_unreadable
+from django_outbox.encryption.key_report import Undecryptable, find_unreadable, undecryptable
 from django_outbox.encryption.keyrings import Keyring
-from django_outbox.encryption.management import database_errors_in_words
+from django_outbox.encryption.locations import Location
+from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
+from django_outbox.encryption.survey import survey, tables_of
 
 #: How many failed rows are named; the rest is counted.
 _NAMED = 20
@@ -46,6 +48,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--pause", type=float, default=0.0, help="seconds to wait between batches (0)"
         )
+        add_ignore_argument(parser)
 
     @database_errors_in_words()
     def handle(self, *args: Any, sources: list[str], **options: Any) -> None:
@@ -60,31 +63,42 @@ class Command(BaseCommand):
             limit=options["batch_size"],
             pause=timedelta(seconds=options["pause"]),
         )
-        tasks: list[tuple[rotation.Source, rotation.Task]] = []
-        for source in _selected(sources):
-            aliases = source.databases()
-            if wanted is not None:
-                aliases = [wanted] if rotation.is_on(source, wanted) else []
-            tasks += [(source, replace(task, using=alias)) for alias in aliases]
+        selected = _selected(sources)
+        surveyed = survey(selected, ignore=options["ignore"])
+        tasks = [
+            (source, location if wanted is None else replace(location, alias=wanted))
+            for source in selected
+            for location in surveyed.found[source.name]
+            if wanted is None or _is_in(source, location, wanted)
+        ]
         if wanted is not None and not tasks:
             raise CommandError(
                 f"The database {wanted!r} holds no values of these sources. A replica gets"
                 " them from the one that it follows."
             )
+        failed = _try_primary_key(tasks, rings)
+        problems = [*map(str, surveyed.gaps), *(f"{each} {each.HINT}" for each in failed)]
+        if any(each.is_total for each in failed):
+            # With a wrong primary key, re-encrypting would move readable values under it.
+            for source, location in tasks:
+                with location.entered():
+                    problems += map(str, find_unreadable(source, location.alias, rings))
+            raise CommandError("\n".join([*problems, "Nothing was re-encrypted."]))
         left = 0
-        problems: list[str] = []
-        for source, task in tasks:
-            try:
-                left += self.run(source, task, options["verbosity"])
-            except EncryptionError as error:
-                problems.append(f"{source.name}: {error}")
-            problems += map(str, find_unreadable(source, task.using, rings))
+        for source, location in tasks:
+            with location.entered():
+                try:
+                    there = replace(task, using=location.alias)
+                    left += self.run(source, there, options["verbosity"], str(location))
+                except EncryptionError as error:
+                    problems.append(f"{source.name}: {error}")
+                problems += map(str, find_unreadable(source, location.alias, rings))
         if left and not options["dry_run"]:
             problems.append(f"Not done: {left:,} values are left. They are named above.")
         if problems:
             raise CommandError("\n".join(problems))
 
-    def run(self, source: rotation.Source, task: rotation.Task, verbosity: int) -> int:
+    def run(self, source: rotation.Source, task: rotation.Task, verbosity: int, where: str) -> int:
         """One source on one database. Returns how many values are left."""
 
         def report(step: rotation.Step) -> None:
@@ -94,13 +108,33 @@ class Command(BaseCommand):
         result = rotation.reencrypt(source, task, report)
         verb = "would be sealed anew" if task.dry_run else "sealed anew"
         self.stdout.write(
-            f"{source.name} ({task.using}): {result.changed:,} {verb}, {result.left:,} left"
+            f"{source.name} ({where}): {result.changed:,} {verb}, {result.left:,} left"
         )
         for pk, reason in list(result.failures.items())[:_NAMED]:
             self.stderr.write(f"  pk {pk}: {reason}")
         if len(result.failures) > _NAMED:
             self.stderr.write(f"  and {len(result.failures) - _NAMED:,} more")
         return result.left
+
+
+def _is_in(source: rotation.Source, location: Location, alias: str) -> bool:
+    """Return whether this alias leads to the same tables as the location."""
+    with location.entered():
+        return tables_of(source, alias) == tables_of(source, location.alias)
+
+
+def _try_primary_key(
+    tasks: list[tuple[rotation.Source, Location]], rings: list[Keyring]
+) -> list[Undecryptable]:
+    """Decrypt a sample of the values under the primary key, which the run itself would skip."""
+    failed: list[Undecryptable] = []
+    for ring in rings:
+        if ring.name == conf.DEFAULT:
+            kid = ring.primary.kid
+            for source, location in tasks:
+                with location.entered():
+                    failed += (f for f in undecryptable(source, location, [kid]) if f.kid == kid)
+    return failed
 
 
 def _rings() -> list[Keyring]:

@@ -1,0 +1,101 @@
+"""System checks that try the keys on stored values, for every tenant.
+
+A fingerprint only proves that a key is the one that was recorded. In a copy of the data, the
+fingerprints may be missing, or ``migrate`` may have recorded them for the wrong key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from django.core import checks
+from django.core.checks import CheckMessage
+from django.core.exceptions import ImproperlyConfigured
+from django.db import Error, transaction
+
+from django_outbox.encryption import conf, fingerprints, locations, rotation, survey
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.key_report import undecryptable
+from django_outbox.encryption.locations import Location
+from django_outbox.encryption.tenancy import configured, detected
+
+
+def register() -> None:
+    """Register the checks. Called once, when the app is ready."""
+    checks.register(check_values, checks.Tags.database)
+
+
+def check_values(
+    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[CheckMessage]:
+    """Decrypt a sample of each table in these databases. Runs with ``check --database`` and ``migrate``."""
+    if not databases or conf.settings_problems():
+        return []
+    try:
+        configured()
+        conf.keyring()
+    except ImproperlyConfigured as error:
+        hint = "See docs/howto/tenants.md."
+        return [checks.Error(str(error), hint=hint, id="django_outbox_encryption.E051")]
+    except EncryptionError:
+        return []  # The checks of the keyrings report it.
+    found: list[CheckMessage] = []
+    seen: set[tuple[str, frozenset[tuple[str, ...]]]] = set()
+    for tenant in _tenants():
+        with locations.in_tenant(tenant):
+            for alias in filter(locations.is_configured, databases):
+                for source in rotation.sources():
+                    found += _check_source(source, Location(alias, tenant), seen)
+    return found
+
+
+def _tenants() -> list[str | None]:
+    """Return the active tenant, as when one tenant is migrated, or else all tenants."""
+    hook = detected()
+    if hook is not None and hook.current() is not None:
+        return [hook.current()]
+    with suppress(Error):  # The table of tenants does not exist before the first migrate.
+        return locations.every_tenant()
+    return [None]
+
+
+def _check_source(
+    source: rotation.Source, location: Location, seen: set[tuple[str, frozenset[tuple[str, ...]]]]
+) -> Iterator[CheckMessage]:
+    alias = location.alias
+    if not isinstance(source, survey.Inspectable):
+        return
+    try:
+        models = [model for model, _ in source.columns if locations.has_table(model, alias)]
+        tables = (source.name, frozenset(survey.tables_of(source, alias)))
+        if not models or tables in seen:
+            return
+        seen.add(tables)
+        if any(locations.has_hidden_rows(model, alias) for model in models):
+            yield _not_verified(source, location, "row-level security may hide rows")
+        with transaction.atomic(using=alias):
+            failed = undecryptable(source, location)
+        # E013 reports keys that the fingerprints show to be missing, but not for each tenant's schema.
+        if failed and location.tenant is None:
+            known = fingerprints.keys_are_missing([conf.keyring()], alias)
+            failed = [] if known else failed
+    except Error as error:
+        # A pending migration may add the column, and migrate has to be able to run.
+        if not fingerprints.is_missing_column(error):
+            yield _not_verified(source, location, f"the query raised {type(error).__name__}")
+        return
+    for each in failed:
+        if each.is_total:
+            yield checks.Error(str(each), hint=each.HINT, id="django_outbox_encryption.E050")
+        else:
+            yield checks.Warning(str(each), hint=each.HINT, id="django_outbox_encryption.W050")
+
+
+def _not_verified(source: rotation.Source, location: Location, reason: str) -> CheckMessage:
+    return checks.Warning(
+        f"{source.name} ({location}): the keys were not verified against the values, because {reason}.",
+        hint="Run the check as a database user who can read all rows of the table.",
+        id="django_outbox_encryption.W051",
+    )

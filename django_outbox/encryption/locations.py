@@ -1,0 +1,205 @@
+"""Where a model's rows are stored: in which databases, for which tenants, and what cannot be read.
+
+A key may only be destroyed if no value needs it, so a table that cannot be read must never count as empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
+from django.db.models import Model, QuerySet
+
+from django_outbox.encryption.fingerprints import is_missing_table
+from django_outbox.encryption.tenancy import detected
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """A database, and the tenant that must be active to see the right table in it."""
+
+    alias: str
+    tenant: str | None = None
+
+    def entered(self) -> AbstractContextManager[object]:
+        """Return a context manager that activates the tenant."""
+        return in_tenant(self.tenant)
+
+    def __str__(self) -> str:
+        return self.alias if self.tenant is None else f"{self.alias}, tenant {self.tenant}"
+
+
+def every_tenant() -> list[str | None]:
+    """Return None, which stands for the data outside of any tenant, and then each tenant's name."""
+    hook = detected()
+    return [None] if hook is None else [None, *hook.names()]
+
+
+def in_tenant(name: str | None) -> AbstractContextManager[object]:
+    """Return a context manager that activates this entry of ``every_tenant()``."""
+    hook = detected()
+    return nullcontext() if hook is None else hook.activate(name)
+
+
+def databases_with(model: Any) -> Iterator[str]:
+    """Yield the databases that have the model's table, each under one alias, and no replica.
+
+    The database that the model is written to comes first, then "default". While a tenant is active,
+    only the database that the model is written to is inspected.
+    """
+    seen: set[tuple[str, ...]] = set()
+    home = router.db_for_write(model)
+    hook = detected()
+    aliases = list(connections) if hook is None or hook.current() is None else [home]
+    for alias in sorted(aliases, key=lambda alias: (alias != home, alias != DEFAULT_DB_ALIAS)):
+        if not is_configured(alias):
+            continue
+        # A router may keep migrations off a database that the model is written to.
+        if alias != home and (not router.allow_migrate_model(alias, model) or is_replica(alias)):
+            continue
+        if has_table(model, alias) and (table := table_identity(model, alias)) not in seen:
+            seen.add(table)
+            yield alias
+
+
+def is_configured(alias: str) -> bool:
+    """Return False for an empty entry of ``DATABASES``, which projects with routers use for "default"."""
+    return bool(connections[alias].settings_dict["ENGINE"] != "django.db.backends.dummy")
+
+
+def is_mirror(alias: str) -> bool:
+    """Return whether the settings declare the database a replica, with ``TEST["MIRROR"]``."""
+    mirrored = connections[alias].settings_dict["TEST"].get("MIRROR")
+    return bool(mirrored) and database_identity(mirrored) != database_identity(alias)
+
+
+def is_replica(alias: str) -> bool:
+    """Return whether the settings or the server say that the database only follows another one.
+
+    PostgreSQL's ``transaction_read_only`` would also be true of an archive, whose values need their keys.
+    """
+    if is_mirror(alias):
+        return True
+    connection = connections[alias]
+    probe = {
+        "postgresql": "SELECT pg_is_in_recovery()",
+        "mysql": "SELECT @@GLOBAL.read_only",
+    }.get(connection.vendor)
+    if probe is None:
+        return False
+    with connection.cursor() as cursor:
+        cursor.execute(probe)
+        # MariaDB answers by a word from version 12 on.
+        return cursor.fetchone()[0] not in (0, "OFF")
+
+
+def all_rows(model: type[Model], alias: str) -> QuerySet[Any]:
+    """Return every row of the table. Even the base manager may be one that filters by tenant."""
+    return QuerySet(model, using=alias)
+
+
+def has_table(model: type[Model], alias: str) -> bool:
+    """Return whether a query of the model would find its table. Raises if that cannot be determined."""
+    connection = connections[alias]
+    if connection.vendor == "postgresql":
+        return _oid(model, alias) is not None
+    if model._meta.db_table in connection.introspection.table_names():
+        return True
+    # Introspection omits tables of other schemas, and some systems lower-case the names.
+    try:
+        with transaction.atomic(using=alias):
+            all_rows(model, alias).exists()
+    except DatabaseError as error:
+        if not is_missing_table(error):
+            raise
+        return False
+    return True
+
+
+def database_identity(alias: str) -> tuple[str, ...]:
+    """Return a value that is equal for two aliases of the same database."""
+    settings = connections[alias].settings_dict
+    # These options can choose the server in place of HOST and NAME.
+    options = ("service", "host", "hostaddr", "port", "unix_socket", "read_default_file")
+    return (
+        *(str(settings[key]) for key in ("ENGINE", "HOST", "PORT", "NAME")),
+        *(str(settings["OPTIONS"].get(key, "")) for key in options),
+    )
+
+
+def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
+    """Return a value that is equal for all aliases and tenants that see the same table.
+
+    Without a model, the value is equal for those that see the same set of tables.
+    """
+    if connections[alias].vendor != "postgresql":
+        return database_identity(alias)
+    if model is None:
+        found = _select(alias, "SELECT current_schemas(false)::text")[0][0]
+    else:
+        found = _oid(model, alias)
+    return (*database_identity(alias), str(found))
+
+
+def has_hidden_rows(model: type[Model], alias: str) -> bool:
+    """Return whether row-level security filters what this database user reads from the table."""
+    if connections[alias].vendor != "postgresql":
+        return False
+    sql = "SELECT row_security_active(to_regclass(%s)::oid)"
+    return bool(_select(alias, sql, _quoted(model, alias))[0][0])
+
+
+# The catalogue lists a table whatever the search path and the user's privileges are.
+_NAMESAKES = """
+SELECT c.oid::bigint, n.nspname, format('%%I.%%I', n.nspname, c.relname), quote_ident(a.attname),
+    has_schema_privilege(n.oid, 'USAGE') AND has_column_privilege(c.oid, a.attnum, 'SELECT')
+        AND NOT row_security_active(c.oid)
+FROM pg_catalog.pg_class c
+JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = %s
+WHERE c.relname = %s AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+ORDER BY n.nspname
+"""
+
+
+def other_schemas(
+    model: type[Model],
+    column: str,
+    alias: str,
+    seen: Collection[tuple[str, ...]],
+    marker: str,
+) -> Iterator[str]:
+    """Yield the PostgreSQL schemas with another copy of the table that may hold encrypted values.
+
+    ``seen``: the ``table_identity`` of each copy that is scanned anyway.
+    ``marker``: a text that every encrypted value contains.
+    """
+    if connections[alias].vendor != "postgresql":
+        return
+    table = model._meta.db_table.rpartition('"."')[2].strip('"')
+    for oid, schema, name, quoted, is_readable in _select(alias, _NAMESAKES, column, table):
+        if (*database_identity(alias), str(oid)) in seen:
+            continue
+        name, quoted = name.replace("%", "%%"), quoted.replace("%", "%%")
+        sql = f"SELECT 1 FROM {name} WHERE strpos({quoted}::text, %s) > 0 LIMIT 1"
+        if not is_readable or _select(alias, sql, marker):
+            yield schema
+
+
+def _oid(model: type[Model], alias: str) -> int | None:
+    """Return the id of the table that PostgreSQL finds through the current search path."""
+    oid: int | None = _select(alias, "SELECT to_regclass(%s)::oid", _quoted(model, alias))[0][0]
+    return oid
+
+
+def _quoted(model: type[Model], alias: str) -> str:
+    return connections[alias].ops.quote_name(model._meta.db_table)
+
+
+def _select(alias: str, sql: str, *parameters: str) -> list[Any]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(sql, parameters)
+        return list(cursor.fetchall())

@@ -1,0 +1,194 @@
+"""Find every table that holds a source's values, and name each place that could not be inspected."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+from django.db import Error, connections, router
+from django.db.models import Model
+
+from django_outbox.encryption import locations
+from django_outbox.encryption.locations import Location
+from django_outbox.encryption.tenancy import detected
+
+if TYPE_CHECKING:
+    from django_outbox.encryption.rotation import Source
+
+
+@runtime_checkable
+class Inspectable(Protocol):
+    """What a source can offer in addition, so that the key commands can verify its counts."""
+
+    #: The models and columns that hold the values.
+    columns: Sequence[tuple[type[Model], str]]
+    #: A text that every encrypted value contains.
+    marker: str
+
+    def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
+        """Decrypt a sample, and yield each value's key id and whether decryption succeeded.
+
+        ``kids``: keys whose values must be in the sample, even if finding them takes a full scan.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """A place whose values were not counted."""
+
+    source: str
+    problem: str
+    #: What ``--ignore`` takes to accept this gap. Empty if it cannot be accepted.
+    name: str = ""
+
+    def __str__(self) -> str:
+        ignore = f" If it holds no values of this project, pass --ignore {self.name}."
+        return f"{self.source}: {self.problem}{ignore if self.name else ''}"
+
+
+@dataclass(slots=True)
+class Survey:
+    """The locations of each source's values, with every table listed once, and the gaps."""
+
+    found: dict[str, list[Location]] = field(default_factory=lambda: defaultdict(list))
+    gaps: list[Gap] = field(default_factory=list)
+    _seen: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
+
+    def add(self, source: Source, location: Location) -> None:
+        """Add the location unless its tables are already known. Its tenant must be active."""
+        tables = tables_of(source, location.alias)
+        if tables <= self._seen[source.name]:
+            return
+        self._seen[source.name] |= tables
+        self.found[source.name].append(location)
+        for model, _ in _columns(source):
+            if locations.has_hidden_rows(model, location.alias):
+                problem = (
+                    f"row-level security may hide rows of {model._meta.db_table} ({location}). Run the"
+                    " command as a database user with BYPASSRLS."
+                )
+                self.gaps.append(Gap(source.name, problem))
+
+    def add_other_schemas(self, source: Source) -> None:
+        """Add a gap for each copy of the source's tables that no alias and no tenant leads to."""
+        if not isinstance(source, Inspectable):
+            return
+        for model, column in source.columns:
+            aliases = [router.db_for_write(model), *(at.alias for at in self.found[source.name])]
+            for alias in {locations.database_identity(each): each for each in aliases}.values():
+                seen = self._seen[source.name]
+                for schema in locations.other_schemas(model, column, alias, seen, source.marker):
+                    problem = (
+                        f"the schema {schema!r} ({alias}) also has the table {model._meta.db_table},"
+                        " and its values were not counted. If the schema belongs to a tenant, set"
+                        " OUTBOX_TENANTS. Otherwise check the search path and the user's privileges."
+                    )
+                    self.gaps.append(Gap(source.name, problem, schema))
+
+
+def survey(
+    sources: Sequence[Source], *, everywhere: bool = False, ignore: Collection[str] = ()
+) -> Survey:
+    """Locate the values of these sources, for every tenant.
+
+    ``everywhere``: also inspect read-only databases and those that the routers keep the table out of.
+    Their values cannot be re-encrypted from here, but they still need their keys.
+    ``ignore``: the names of gaps to accept.
+    """
+    result = Survey()
+    for tenant in locations.every_tenant():
+        with locations.in_tenant(tenant):
+            for source in sources:
+                for alias in source.databases():
+                    result.add(source, Location(alias, tenant))
+                result.gaps += _missing_tables(source, tenant)
+    with locations.in_tenant(None):
+        if everywhere:
+            for alias in connections:
+                if alias not in ignore:
+                    _add_database(result, sources, alias)
+        for source in sources:
+            result.add_other_schemas(source)
+            result.gaps += _nowhere(source, result)
+    result.gaps = [gap for gap in dict.fromkeys(result.gaps) if gap.name not in set(ignore) - {""}]
+    return result
+
+
+def tables_of(source: Source, alias: str) -> set[tuple[str, ...]]:
+    """Return the identities of the source's tables, as the active tenant sees them in this database."""
+    models = [model for model, _ in _columns(source)]
+    return {locations.table_identity(model, alias) for model in models or [None]}
+
+
+def locations_of(model: type[Model]) -> list[Location]:
+    """Return the location of each table of this model, for every tenant."""
+    found: dict[tuple[str, ...], Location] = {}
+    for tenant in locations.every_tenant():
+        with locations.in_tenant(tenant):
+            for alias in locations.databases_with(model):
+                found.setdefault(locations.table_identity(model, alias), Location(alias, tenant))
+    return list(found.values())
+
+
+def _columns(source: Source) -> Sequence[tuple[type[Model], str]]:
+    return source.columns if isinstance(source, Inspectable) else ()
+
+
+def _is_expected(model: type[Model], alias: str) -> bool:
+    """Return whether ``migrate`` creates the model's table in this database."""
+    return (
+        locations.is_configured(alias)
+        and model._meta.can_migrate(alias)
+        and router.allow_migrate_model(alias, model)
+    )
+
+
+def _missing_table(source: Source, model: type[Model], location: Location) -> Gap:
+    # The values may be in a table that a pending migration renames, or this is the wrong database.
+    problem = (
+        f"the table {model._meta.db_table} does not exist ({location}). Check that this is the right"
+        " database, and run migrate."
+    )
+    return Gap(source.name, problem, source.name)
+
+
+def _missing_tables(source: Source, tenant: str | None) -> Iterator[Gap]:
+    for model, _ in _columns(source):
+        home = router.db_for_write(model)
+        if _is_expected(model, home) and not locations.has_table(model, home):
+            yield _missing_table(source, model, Location(home, tenant))
+
+
+def _nowhere(source: Source, result: Survey) -> Iterator[Gap]:
+    """Yield a gap if the table exists in no database, unless it is for tenants and there are none."""
+    is_managed = any(model._meta.managed for model, _ in _columns(source))
+    is_reported = any(gap.source == source.name for gap in result.gaps)
+    if is_managed and not (result.found[source.name] or is_reported or detected()):
+        problem = (
+            "its table exists in none of the DATABASES. If the table is in the databases of tenants,"
+            " set OUTBOX_TENANTS."
+        )
+        yield Gap(source.name, problem, source.name)
+
+
+def _add_database(result: Survey, sources: Iterable[Source], alias: str) -> None:
+    """Add the sources' tables in this database, whatever the routers say and even if it is read-only."""
+    if not locations.is_configured(alias) or locations.is_mirror(alias):
+        return
+    # Imported here because no other process needs the migration machinery.
+    from django.db.migrations.recorder import MigrationRecorder
+
+    try:
+        migrated = {app for app, _ in MigrationRecorder(connections[alias]).applied_migrations()}
+        for source in sources:
+            for model, _ in _columns(source):
+                if locations.has_table(model, alias):
+                    result.add(source, Location(alias))
+                elif model._meta.app_label in migrated and _is_expected(model, alias):
+                    result.gaps.append(_missing_table(source, model, Location(alias)))
+    except Error as error:
+        problem = f"it could not be inspected ({type(error).__name__}), so it may hold values."
+        result.gaps.append(Gap(f"The database {alias!r}", problem, alias))

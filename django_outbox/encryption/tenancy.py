@@ -1,0 +1,160 @@
+"""The hook through which a project tells the package about its tenants, and the adapter for django-tenants.
+
+The hook is defined here because the key commands need it and this app can be used without the outbox.
+Projects import it from ``django_outbox.tenants``.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
+from django.db import connections, router
+from django.db.models import Model, QuerySet
+from django.utils.module_loading import import_string
+
+
+class UnknownTenant(LookupError):
+    """There is no tenant of this name. Nothing was run."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.name = name
+
+    def __str__(self) -> str:
+        return (
+            f"The tenant {self.name[:64]!r} does not exist here. Create the tenant, or correct the"
+            " name."
+        )
+
+
+class Tenants(ABC):
+    """How a project switches between its tenants. The setting ``OUTBOX_TENANTS`` names a subclass.
+
+    A tenant is identified by a name that never changes, because messages store it. One instance
+    serves all threads.
+    """
+
+    @abstractmethod
+    def current(self) -> str | None:
+        """Return the name of the active tenant, or None. Must not query a database."""
+
+    @abstractmethod
+    def activate(self, name: str | None) -> AbstractContextManager[object]:
+        """Return a context manager that activates this tenant and then restores the previous one.
+
+        ``name``: a tenant's name, or None for no tenant. It may come from a broker.
+        Raises ``UnknownTenant`` if there is no such tenant.
+        """
+
+    @abstractmethod
+    def names(self) -> Iterable[str]:
+        """Return the name of every tenant that has data, including suspended tenants."""
+
+    def is_shared(self, model: type[Model]) -> bool:
+        """Return whether the active tenant shares this model's table with other tenants.
+
+        True is always safe: the package then adds the tenant to the identifiers that it stores.
+        """
+        return True
+
+
+class DjangoTenants(Tenants):
+    """The hook for django-tenants. A tenant's name is its ``schema_name``."""
+
+    def __init__(self) -> None:
+        self._utils: Any = import_module("django_tenants.utils")
+
+    @property
+    def _connection(self) -> Any:
+        return connections[self._utils.get_tenant_database_alias()]
+
+    def _tenants(self) -> QuerySet[Any]:
+        # Not through a manager, which may hide suspended tenants.
+        return QuerySet(self._utils.get_tenant_model(), using=self._connection.alias)
+
+    def current(self) -> str | None:
+        """Return the connection's schema, or None for the public schema."""
+        name: str = self._connection.schema_name
+        return None if name == self._utils.get_public_schema_name() else name
+
+    @contextmanager
+    def activate(self, name: str | None) -> Iterator[None]:
+        """Set ``connection.tenant`` to the tenant's model instance."""
+        connection = self._connection
+        previous = connection.tenant, connection.include_public_schema
+        try:
+            connection.set_schema_to_public()
+            if name is not None:
+                tenant = self._tenants().filter(schema_name=name).first()
+                # PostgreSQL skips a missing schema in the search path and would use the public tables.
+                if tenant is None or not self._utils.schema_exists(name):
+                    raise UnknownTenant(name)
+                connection.set_tenant(tenant)
+            yield
+        finally:
+            connection.set_tenant(*previous)
+
+    def names(self) -> list[str]:
+        """Return the schemas of the tenants. A tenant whose schema does not exist has no data."""
+        with self.activate(None), self._connection.cursor() as cursor:
+            cursor.execute("SELECT nspname FROM pg_catalog.pg_namespace")
+            schemas = {name for (name,) in cursor.fetchall()}
+            names = set(self._tenants().values_list("schema_name", flat=True))
+        return sorted(names & schemas - {self._utils.get_public_schema_name()})
+
+    def is_shared(self, model: type[Model]) -> bool:
+        """Return False if the model's app is migrated into the active tenant's schema."""
+        return self.current() is None or not router.allow_migrate_model(
+            self._connection.alias, model
+        )
+
+
+@cache
+def configured() -> Tenants | None:
+    """Return the hook that ``OUTBOX_TENANTS`` names, or None in a project without tenants.
+
+    Raises ``ImproperlyConfigured`` if the setting is wrong.
+    """
+    path = getattr(settings, "OUTBOX_TENANTS", None)
+    if path is None:
+        return None
+    problem = (
+        "OUTBOX_TENANTS must be the dotted path of a subclass of django_outbox.tenants.Tenants"
+    )
+    if not isinstance(path, str):
+        raise ImproperlyConfigured(f"{problem}, not a {type(path).__name__}.")
+    try:
+        found = import_string(path)
+        hook = found() if isinstance(found, type) and issubclass(found, Tenants) else None
+    except (ImportError, TypeError) as error:
+        raise ImproperlyConfigured(f"{problem}: {error}") from error
+    if hook is None:
+        raise ImproperlyConfigured(f"{problem}, and {path!r} is something else.")
+    return hook
+
+
+@cache
+def detected() -> Tenants | None:
+    """Return the configured hook, or else the adapter for django-tenants if that is installed.
+
+    Keys protect every tenant's data, whether or not the project has asked for messages to carry tenants.
+    """
+    return configured() or (DjangoTenants() if apps.is_installed("django_tenants") else None)
+
+
+def _reset(*, setting: str, **kwargs: Any) -> None:
+    if setting in ("OUTBOX_TENANTS", "INSTALLED_APPS"):
+        configured.cache_clear()
+        detected.cache_clear()
+
+
+setting_changed.connect(_reset, dispatch_uid=__name__)

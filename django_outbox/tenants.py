@@ -1,0 +1,93 @@
+"""Tenants: the public hook, the header that carries a message's tenant, and identifiers per tenant.
+
+``enqueue`` stores the active tenant in a header, and the inbox activates that tenant around the
+handler. If tenants share a table, the tenant becomes part of each identifier that is stored in it.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+from uuid import UUID
+
+from django_outbox.context import fitted
+from django_outbox.encryption.tenancy import DjangoTenants, Tenants, UnknownTenant, configured
+from django_outbox.messages import Message
+
+if TYPE_CHECKING:
+    from django.db.models import Model
+
+__all__ = ["TENANT_HEADER", "DjangoTenants", "Tenants", "UnknownTenant", "current_tenant"]
+
+#: The header that holds the name of a message's tenant.
+TENANT_HEADER: Final = "outbox-tenant"
+
+_UNCHANGED: Final = nullcontext()
+#: A longer name is shortened in identifiers, so that it leaves room in a column of 100 characters.
+_LONGEST_SUFFIX: Final = 40
+
+
+def current_tenant() -> str | None:
+    """Return the name of the active tenant, or None if there is none or ``OUTBOX_TENANTS`` is not set."""
+    hook = configured()
+    name = None if hook is None else hook.current()
+    return None if name is None else str(name)
+
+
+def tenant_of(message: Message) -> str | None:
+    """Return the tenant that a message names. A project without tenants ignores the header."""
+    if configured() is None or TENANT_HEADER not in message.headers:
+        return None
+    return str(message.headers[TENANT_HEADER])
+
+
+def in_tenant_of(message: Message) -> AbstractContextManager[object]:
+    """Return a context manager that activates the message's tenant, or raises ``UnknownTenant``.
+
+    A message that names no tenant is handled in the caller's tenant.
+    """
+    hook = configured()
+    if hook is None:
+        return _UNCHANGED
+    name = tenant_of(message)
+    if name is None:
+        # Restores "no tenant" after a handler that activates a tenant and leaves it active.
+        return hook.activate(None) if hook.current() is None else _UNCHANGED
+    if not name or not name.isprintable():
+        raise UnknownTenant(name)
+    return hook.activate(name)
+
+
+def sharing_tenant(model: type[Model]) -> str | None:
+    """Return the active tenant if it shares this model's table with other tenants, or else None."""
+    hook = configured()
+    if hook is None:
+        return None
+    name = current_tenant()
+    return name if name is not None and hook.is_shared(model) else None
+
+
+def scoped_name(name: str, tenant: str | None) -> str:
+    """Return ``name@tenant``, or the name itself if there is no tenant."""
+    return name if tenant is None else f"{name}@{fitted(tenant, _LONGEST_SUFFIX)}"
+
+
+def scoped_id(given: UUID, tenant: str | None) -> UUID:
+    """Return an id that is always the same for this id and tenant, and differs between tenants.
+
+    The result is marked as version 4, because consumers use such an id as it is (``event_identity``).
+    It is stored, so the derivation must never change.
+    """
+    if tenant is None:
+        return given
+    return UUID(bytes=sha256(given.bytes + tenant.encode()).digest()[:16], version=4)
+
+
+def unscoped(message: Message) -> Message:
+    """Return the message with the aggregate type that was passed to ``enqueue``."""
+    tenant = tenant_of(message)
+    if tenant is None or not message.aggregate_type.endswith(suffix := scoped_name("", tenant)):
+        return message
+    return replace(message, aggregate_type=message.aggregate_type.removesuffix(suffix))
