@@ -34,6 +34,8 @@ class Sending:
     message_id: UUID
     topic: str
     record: KafkaRecord = field(repr=False)
+    partition: int = -1
+    """-1 lets the client's partitioner choose."""
 
 
 class Handshakes:
@@ -69,6 +71,9 @@ class Client:
         self.is_broken = False
         """Whether a fatal error has ended this producer."""
         self._down_at = -math.inf
+        self._failed_partitions: dict[tuple[str, int], str] = {}
+        self.partition_counts: dict[str, int] = {}
+        """The number of partitions of each topic, from the last successful probe."""
 
     def send(self, sendings: Sequence[Sending], deadline: float) -> dict[UUID, str]:
         """Send one round and wait for its reports: by message id, the error's name, empty where there is none.
@@ -88,9 +93,12 @@ class Client:
     def probe(self, seconds: float) -> str:
         """Ask the brokers for their state. Empty: they answer; else the error's name."""
         try:
-            self._producer.list_topics(timeout=seconds)
+            topics = self._producer.list_topics(timeout=seconds).topics
         except KafkaException as error:
             return self.handshakes.cause_of(error, self._producer)
+        self.partition_counts = {
+            name: len(topic.partitions) for name, topic in topics.items() if topic.partitions
+        }
         self._producer.poll(0)  # What failed until now is no cause of a later outage.
         self.handshakes.failure = ""
         return "_FATAL" if self.is_broken else ""
@@ -98,6 +106,11 @@ class Client:
     def was_down_since(self, began: float) -> bool:
         """Whether no broker could be reached at some time since then, in monotonic seconds."""
         return self._down_at >= began
+
+    def take_failed_partitions(self) -> dict[tuple[str, int], str]:
+        """Return the error of each partition whose last report was a failure, and forget these."""
+        failed, self._failed_partitions = self._failed_partitions, {}
+        return dict(failed)  # another thread may still be adding to it
 
     def close(self) -> None:
         """Let go of connections and threads. What is under way is given up."""
@@ -107,7 +120,11 @@ class Client:
     def _produce(self, sending: Sending, reports: dict[UUID, str], deadline: float) -> None:
         """Hand a record to the client, which reports on it later; or report why it was not taken."""
 
-        def report(error: KafkaError | None, _: Any) -> None:
+        def report(error: KafkaError | None, record: Any) -> None:
+            if error and (number := record.partition()) is not None:
+                self._failed_partitions[sending.topic, number] = error.name()
+            elif self._failed_partitions:
+                self._failed_partitions.pop((sending.topic, record.partition()), None)
             reports[sending.message_id] = error.name() if error else ""
 
         while True:
@@ -116,6 +133,7 @@ class Client:
                     sending.topic,
                     value=sending.record.value,
                     key=sending.record.key,
+                    partition=sending.partition,
                     headers=list(sending.record.headers),
                     on_delivery=report,
                 )

@@ -22,7 +22,7 @@ from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.kafka.client import Client, Handshakes, Sending, error_name, new_consumer
 from django_outbox.kafka.consumer import LEFT_AT, AssignedPartition, Delivery, copy_of
 from django_outbox.kafka.options import GroupQueue, KafkaOptions
-from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, UNROUTABLE, in_words
+from django_outbox.kafka.publisher import BROKER_DOWN, PARTITION_DOWN, UNROUTABLE, in_words
 from django_outbox.kafka.records import KafkaRecord, properties_of
 from django_outbox.publishers.broker import BrokerUnavailable
 
@@ -138,7 +138,7 @@ class KafkaDeadLetters:
         for sent, error in self._send(producer, copies).items():
             if not error:
                 done.append((waiting[sent], Decision.REQUEUE))
-            elif error in BROKER_DOWN | TIMED_OUT:
+            elif error in BROKER_DOWN | PARTITION_DOWN:
                 visit.interruption = in_words(error)
             else:
                 visit.refused[_why_refused(error, copies[sent].topic)] += 1

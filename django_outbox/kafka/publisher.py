@@ -7,6 +7,8 @@ import threading
 import time
 import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
@@ -19,6 +21,7 @@ from django_outbox.kafka.options import (
     valid_options,
     where,
 )
+from django_outbox.kafka.partitions import DownPartitions, Split
 from django_outbox.kafka.records import to_kafka
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
@@ -75,29 +78,53 @@ BROKER_DOWN: Final = frozenset(
 TIMED_OUT: Final = frozenset(
     {"_MSG_TIMED_OUT", "_PURGE_INFLIGHT", "_PURGE_QUEUE", "_TIMED_OUT", "_TIMED_OUT_QUEUE"}
 )
-#: After these a producer's sequence numbers and the broker's may differ: the next round has a new producer.
-ENDS_PRODUCER: Final = TIMED_OUT | {
-    "INVALID_PRODUCER_EPOCH",
-    "OUT_OF_ORDER_SEQUENCE_NUMBER",
-    "PRODUCER_FENCED",
-    "UNKNOWN_PRODUCER_ID",
-    "_FATAL",
-    "_FENCED",
+#: The message's partition accepts no records. The rest of the cluster may be healthy.
+PARTITION_DOWN: Final = TIMED_OUT | {
+    "BROKER_NOT_AVAILABLE",
+    "FENCED_LEADER_EPOCH",
+    "KAFKA_STORAGE_ERROR",
+    "LEADER_NOT_AVAILABLE",
+    "NETWORK_EXCEPTION",
+    "NOT_ENOUGH_REPLICAS",
+    "NOT_ENOUGH_REPLICAS_AFTER_APPEND",
+    "NOT_LEADER_FOR_PARTITION",
+    "REPLICA_NOT_AVAILABLE",
+    "REQUEST_TIMED_OUT",
+    "THROTTLING_QUOTA_EXCEEDED",
+    "UNKNOWN_LEADER_EPOCH",
+    "_TRANSPORT",
 }
+#: The broker no longer accepts this producer, for example after a failover. The message is not at fault.
+_STALE_PRODUCER: Final = frozenset(
+    {
+        "INVALID_PRODUCER_EPOCH",
+        "OUT_OF_ORDER_SEQUENCE_NUMBER",
+        "PRODUCER_FENCED",
+        "UNKNOWN_PRODUCER_ID",
+        "_FENCED",
+    }
+)
+#: After these a producer's sequence numbers and the broker's may differ: the next round has a new producer.
+ENDS_PRODUCER: Final = TIMED_OUT | _STALE_PRODUCER | {"_FATAL"}
 
 
 def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
     """The receipt for a delivery report: the name of its error, empty where there was none.
 
-    ``is_down``: whether the broker was away when the time of a message was up.
+    ``is_down`` says whether the whole cluster is down, and not only the message's partition.
     """
     if not error:
         return Receipt(message_id, Outcome.CONFIRMED)
     outcome = Outcome.FAILED
     if error in REJECTED:
         outcome = Outcome.REJECTED
-    elif error in BROKER_DOWN or (error in TIMED_OUT and is_down):
+    elif error in PARTITION_DOWN and not is_down:
+        reason = f"its Kafka partition is unavailable: {in_words(error)}"
+        return Receipt(message_id, Outcome.POSTPONED, reason)
+    elif error in BROKER_DOWN or error in PARTITION_DOWN:
         outcome = Outcome.BROKER_DOWN
+    elif error in _STALE_PRODUCER:
+        outcome = Outcome.POSTPONED
     return Receipt(message_id, outcome, in_words(error), is_unroutable=error in UNROUTABLE)
 
 
@@ -113,6 +140,9 @@ _NO_TOPIC: Final = "no pattern of the publisher's TOPICS matches the topic"
 _NO_TIME: Final = (
     "it was in a batch too large for the broker, and no time was left to send it alone"
 )
+_RECOVERED: Final = "its Kafka partition has only just recovered"
+#: Both names of the property. A trial is sent at once, and its timeout may be shorter than the configured delay.
+_NO_LINGER: Final = {"linger.ms": 0, "queue.buffering.max.ms": 0}
 _MISSING: Final = "confluent-kafka is not installed"
 _INSTALL: Final = "pip install 'django-transactional-outbox[kafka]'"
 
@@ -129,6 +159,7 @@ class KafkaPublisher:
         self._options = valid_options(alias, options)
         self._lock = threading.Lock()
         self._client: Client | None = None
+        self._down = DownPartitions(self._options, self._probe_timeout)
         _publishers.add(self)
 
     @property
@@ -145,7 +176,10 @@ class KafkaPublisher:
             return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]
         try:
             sendings, receipts = self._encode(messages)
-            return receipts + (self._send(client, sendings) if sendings else [])
+            split = self._down.split(sendings)
+            sent, has_outage = self._send(client, split.sendable)
+            # There is time for either a probe or a trial within longest_publish.
+            return receipts + sent + self._hold(split, may_try=not has_outage)
         except Exception as error:
             return unexpected_error(self._alias, error, messages)
 
@@ -208,7 +242,8 @@ class KafkaPublisher:
                 sendings.append(Sending(message.id, topic, record))
         return sendings, refused
 
-    def _send(self, client: Client, sendings: Sequence[Sending]) -> list[Receipt]:
+    def _send(self, client: Client, sendings: Sequence[Sending]) -> tuple[list[Receipt], bool]:
+        """Send the records. Return their receipts, and whether an outage of any size was found."""
         began = time.monotonic()
         deadline = began + self._options.confirm_timeout
         errors = client.send(sendings, deadline)
@@ -223,16 +258,59 @@ class KafkaPublisher:
                     receipts.append(Receipt(sending.message_id, Outcome.NOT_SENT, _NO_TIME))
                 else:
                     errors |= client.send([sending], deadline)
-        is_down = not TIMED_OUT.isdisjoint(errors.values()) and (
-            client.was_down_since(began) or client.probe(self._probe_timeout) != ""
-        )
+        has_outage = not PARTITION_DOWN.isdisjoint(errors.values())
+        is_down = has_outage and self._is_cluster_down(client, began, "" in errors.values())
         if client.is_broken or not ENDS_PRODUCER.isdisjoint(errors.values()):
             self._forget(client)
         if is_down and (cause := client.handshakes.failure):
             errors |= {sent: cause for sent, error in errors.items() if error in TIMED_OUT}
-        return receipts + [
-            receipt_of(message_id, error, is_down=is_down) for message_id, error in errors.items()
-        ]
+        receipts += [receipt_of(sent, error, is_down=is_down) for sent, error in errors.items()]
+        return receipts, has_outage
+
+    def _is_cluster_down(self, client: Client, began: float, has_delivered: bool) -> bool:
+        """Return whether the whole cluster is down. If it is not, record which partitions are."""
+        failed = client.take_failed_partitions()
+        if client.was_down_since(began) and not has_delivered:
+            return True
+        if client.probe(self._probe_timeout) and not has_delivered:
+            return True
+        down = {partition: error for partition, error in failed.items() if error in PARTITION_DOWN}
+        self._down.record(down, client.partition_counts)
+        return False
+
+    def _hold(self, split: Split, *, may_try: bool) -> list[Receipt]:
+        """Return the receipts of the records whose partitions are down, after a trial if one is due."""
+        tried: dict[UUID, str] = {}
+        is_down = False
+        if split.held and may_try:
+            with self._down.trial(delays_others=bool(split.sendable)) as is_allowed:
+                if is_allowed:
+                    tried, is_down = self._try([held[0] for held in split.held.values()])
+        receipts = []
+        for partition, (first, *rest) in split.held.items():
+            error = tried.get(first.message_id, split.errors[partition])
+            receipts.append(receipt_of(first.message_id, error, is_down=is_down))
+            if error not in PARTITION_DOWN:
+                self._down.recover(partition)
+                receipts += [
+                    Receipt(each.message_id, Outcome.NOT_SENT, _RECOVERED) for each in rest
+                ]
+                continue
+            if tried:
+                self._down.record({partition: error}, {})
+            receipts += [receipt_of(each.message_id, error, is_down=is_down) for each in rest]
+        return receipts
+
+    def _try(self, sendings: Sequence[Sending]) -> tuple[dict[UUID, str], bool]:
+        """Send trials with a producer that gives up early. Return their errors, and whether no broker answered."""
+        from django_outbox.kafka.client import Client
+
+        config = {**self._options.config, **_NO_LINGER}
+        options = replace(self._options, confirm_timeout=self._probe_timeout, config=config)
+        began = time.monotonic()
+        with closing(Client(options)) as client:
+            errors = client.send(sendings, began + self._probe_timeout)
+            return errors, client.was_down_since(began) and "" not in errors.values()
 
     def _open_client(self) -> Client:
         from django_outbox.kafka.client import Client
@@ -252,6 +330,7 @@ class KafkaPublisher:
         # The client's threads are the parent's, and whoever held the lock is gone. To end the client
         # would be to wait for those threads.
         self._lock = threading.Lock()
+        self._down = DownPartitions(self._options, self._probe_timeout)
         _inherited_clients.append(self._client)
         self._client = None
 

@@ -99,21 +99,43 @@ def records(address: str, topic: str, count: int) -> list[Message]:
 class FaultyCluster:
     """The cluster that librdkafka has for its own tests, in this process: it answers with any error."""
 
-    APIS: ClassVar = {"produce": 0, "fetch": 1, "commit": 8, "join": 11, "heartbeat": 12}
+    APIS: ClassVar = {
+        "produce": 0,
+        "fetch": 1,
+        "commit": 8,
+        "coordinator": 10,
+        "join": 11,
+        "heartbeat": 12,
+    }
 
-    def __init__(self) -> None:
+    def __init__(self, brokers: int = 1) -> None:
         [library] = (
             Path(confluent_kafka.__file__).parents[1].glob("confluent_kafka.libs/librdkafka*")
         )
         self._library = ctypes.CDLL(str(library))
         self._client = self._call("rd_kafka_new", 0, None, None, 0)
-        self._cluster = self._call("rd_kafka_mock_cluster_new", self._client, 1)
+        self._cluster = self._call("rd_kafka_mock_cluster_new", self._client, brokers)
         bootstraps = self._call("rd_kafka_mock_cluster_bootstraps", self._cluster)
-        self.address = ctypes.string_at(bootstraps).decode()
+        self.servers = ctypes.string_at(bootstraps).decode().split(",")
+        self.address = self.servers[0]
         self._call("rd_kafka_mock_group_initial_rebalance_delay_ms", self._cluster, 100)
 
     def make_topic(self, name: str, partitions: int = 1) -> None:
         self._call("rd_kafka_mock_topic_create", self._cluster, name.encode(), partitions, 1)
+
+    def set_leader(self, topic: str, partition: int, broker: int) -> None:
+        """Brokers are numbered from 1. With -1 the partition has no leader."""
+        name = "rd_kafka_mock_partition_set_leader"
+        self._call(name, self._cluster, topic.encode(), partition, broker)
+
+    def set_running(self, broker: int, is_running: bool) -> None:
+        self._call(
+            f"rd_kafka_mock_broker_set_{'up' if is_running else 'down'}", self._cluster, broker
+        )
+
+    def stop_failing(self, api: str) -> None:
+        number = ctypes.c_int16(self.APIS[api])
+        self._call("rd_kafka_mock_clear_request_errors", self._cluster, number)
 
     def fail(self, api: str, *errors: int) -> None:
         """Answer the next requests of this kind with these errors."""

@@ -13,11 +13,12 @@ MEANS = {
     "UNKNOWN_TOPIC_OR_PART": Outcome.REJECTED,
     "INVALID_RECORD": Outcome.REJECTED,
     "MSG_SIZE_TOO_LARGE": Outcome.REJECTED,
-    "NOT_ENOUGH_REPLICAS": Outcome.FAILED,
+    "NOT_ENOUGH_REPLICAS": Outcome.POSTPONED,
+    "LEADER_NOT_AVAILABLE": Outcome.POSTPONED,
     "_ALL_BROKERS_DOWN": Outcome.BROKER_DOWN,
     "_FATAL": Outcome.BROKER_DOWN,
-    "_MSG_TIMED_OUT": Outcome.FAILED,
-    "OUT_OF_ORDER_SEQUENCE_NUMBER": Outcome.FAILED,
+    "_MSG_TIMED_OUT": Outcome.POSTPONED,
+    "OUT_OF_ORDER_SEQUENCE_NUMBER": Outcome.POSTPONED,
     "AN_ERROR_OF_TOMORROW": Outcome.FAILED,
 }
 
@@ -40,3 +41,4 @@ def test_every_name_is_one_that_the_client_knows() -> None:
     client = pytest.importorskip("confluent_kafka")
     known = {name for name in vars(client.KafkaError) if name.isupper()}
     assert known >= publisher.REJECTED | publisher.BROKER_DOWN | ENDS_PRODUCER
+    assert known >= publisher.PARTITION_DOWN

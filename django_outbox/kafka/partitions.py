@@ -1,0 +1,124 @@
+"""Keep records away from partitions that are down, so that they do not delay the records for other partitions.
+
+The client reports a record for such a partition only after ``CONFIRM_TIMEOUT``, and the whole batch waits for that
+report. So after the first report, records for the partition are postponed without being sent. Now and then one of
+them is sent as a trial, and when a trial succeeds the partition is used again.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from time import monotonic
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from django_outbox.kafka.options import KafkaOptions, properties
+
+if TYPE_CHECKING:
+    from django_outbox.kafka.client import Sending
+
+Partition: TypeAlias = tuple[str, int]
+"""A Kafka topic and a partition number."""
+
+#: Seconds after its last failure at which a partition is used again without a trial. Records without a key avoid
+#: the partition, so there may never be a trial.
+_FORGET_AFTER: Final = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Failure:
+    error: str
+    at: float
+
+
+@dataclass(slots=True)
+class Split:
+    """The records of one call of the publisher, divided by the state of their partitions."""
+
+    sendable: list[Sending] = field(default_factory=list)
+    held: dict[Partition, list[Sending]] = field(default_factory=dict)
+    errors: dict[Partition, str] = field(default_factory=dict)
+    """For each partition in ``held``, the name of its last error."""
+
+
+class DownPartitions:
+    """The partitions that one publisher has found to be down. Thread-safe."""
+
+    def __init__(self, options: KafkaOptions, trial_interval: float) -> None:
+        used = {name: value for _, name, value in properties(options.producer_config())}
+        self._partitioner = str(used["partitioner"]).lower()
+        self._trial_interval = trial_interval
+        self._lock = threading.Lock()
+        self._failures: dict[Partition, _Failure] = {}
+        self._counts: dict[str, int] = {}
+        self._is_trial_running = False
+        self._next_trial = 0.0
+
+    def record(self, errors: Mapping[Partition, str], counts: Mapping[str, int]) -> None:
+        """Mark these partitions as down. ``counts`` has the number of partitions of each topic, if known."""
+        now = monotonic()
+        with self._lock:
+            self._counts |= counts
+            self._failures |= {each: _Failure(error, now) for each, error in errors.items()}
+
+    def recover(self, partition: Partition) -> None:
+        """Use the partition again."""
+        with self._lock:
+            self._failures.pop(partition, None)
+
+    def split(self, sendings: Sequence[Sending]) -> Split:
+        """Separate the records for partitions that are down from the others, keeping their order."""
+        oldest = monotonic() - _FORGET_AFTER
+        with self._lock:
+            self._failures = {key: each for key, each in self._failures.items() if each.at > oldest}
+            split = Split(errors={key: each.error for key, each in self._failures.items()})
+            healthy = {
+                topic: [n for n in range(self._counts[topic]) if (topic, n) not in split.errors]
+                for topic in {topic for topic, _ in split.errors} & self._counts.keys()
+            }
+        for sending in sendings:
+            topic, key, placed = sending.topic, sending.record.key, sending
+            number = None
+            if topic in healthy and self._is_random(key):
+                number = random.choice(healthy[topic] or range(self._counts[topic]))  # noqa: S311 - no secret
+                placed = replace(sending, partition=number)
+            elif topic in healthy and (partition_of := self._hash_function()):
+                # This only predicts the client's choice. If it is out of date, order is still kept.
+                number = partition_of(key or b"", self._counts[topic])
+            if number is not None and (topic, number) in split.errors:
+                split.held.setdefault((topic, number), []).append(placed)
+            else:
+                split.sendable.append(placed)
+        return split
+
+    @contextmanager
+    def trial(self, *, delays_others: bool) -> Iterator[bool]:
+        """Yield whether the caller may send trials now. Only one thread at a time may.
+
+        A trial that would delay healthy records of the same batch also has to wait for the trial interval.
+        """
+        with self._lock:
+            is_early = delays_others and monotonic() < self._next_trial
+            is_allowed = not (self._is_trial_running or is_early)
+            self._is_trial_running |= is_allowed
+        try:
+            yield is_allowed
+        finally:
+            if is_allowed:
+                with self._lock:
+                    self._is_trial_running = False
+                    self._next_trial = monotonic() + self._trial_interval
+
+    def _is_random(self, key: bytes | None) -> bool:
+        """Return whether the client may choose any partition for this key."""
+        name = self._partitioner
+        return name == "random" or (key is None and name.endswith("_random"))
+
+    def _hash_function(self) -> Callable[[bytes, int], int] | None:
+        """Return the client's own function for the partitioner. Versions before 2.13 do not have it."""
+        import confluent_kafka
+
+        return getattr(confluent_kafka, self._partitioner.removesuffix("_random"), None)
