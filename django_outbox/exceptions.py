@@ -303,9 +303,10 @@ class DeadLettersUnavailable(OutboxError):
 class ArchiveFailed(OutboxError):
     """The archive did not take a batch of messages. None of that batch was deleted."""
 
-    def __init__(self, archive: str, count: int, error: Exception) -> None:
+    def __init__(self, archive: str, count: int, error: Exception, details: str = "") -> None:
+        raised = f"{type(error).__name__} ({details})" if details else type(error).__name__
         super().__init__(
-            f"The archive {archive!r} raised {type(error).__name__} for {count:,} messages. They were not"
+            f"The archive {archive!r} raised {raised} for {count:,} messages. They were not"
             " deleted; the next pruning tries again."
         )
 

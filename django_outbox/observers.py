@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_outbox.amqp import headers_problem
+from django_outbox.error_details import error_summary
 from django_outbox.exceptions import is_interrupt
 from django_outbox.messages import HeaderValue, Message
 
@@ -166,10 +167,9 @@ def _exit(
 def _log(observer: Observer, error: BaseException) -> None:
     if is_interrupt(error):
         raise error
-    # The class alone: an error's text may hold values of the message.
     logger.error(
         "%s raised %s; the message passes without it.",
         type(observer).__qualname__,
-        type(error).__qualname__,
+        error_summary(error),
         extra={"event": "observer_failed", "error": type(error).__qualname__},
     )

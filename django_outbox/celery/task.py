@@ -54,6 +54,7 @@ from django_outbox.consumers.receiver import refuse_too_large
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases.errors import is_retryable, lost_connection
 from django_outbox.encryption.exceptions import provider_outage
+from django_outbox.error_details import error_message, error_summary
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     MalformedMessage,
@@ -66,6 +67,7 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.policies import RetryPolicy
 from django_outbox.rabbitmq.topology import WorkQueue, topology
+from django_outbox.text import printable
 
 logger = logging.getLogger("django_outbox.consumers.celery")
 
@@ -417,7 +419,8 @@ class ConsumerMixin:
         except Exception as error:
             failed = failure_of(error, inbox_alias(self.declared))
             if getattr(self.request, "outbox_gave_up", False):
-                failed = Failed(Failure.REJECTED, f"{failed.reason}, no retries are left")
+                reason = f"{failed.reason}, no retries are left"
+                failed = Failed(Failure.REJECTED, reason, details=failed.details)
             if message is not None:
                 report_failure(self.declared, message, error, failed)
             return failed, error
@@ -436,7 +439,7 @@ class ConsumerMixin:
             # Not every BaseException: gevent and eventlet stop a task with exceptions of their own.
             if isinstance(error, Exception) or is_interrupt(error):
                 raise
-            return Failed(Failure.RAISED, class_name(error))
+            return Failed(Failure.RAISED, class_name(error), details=error_message(error))
         finally:
             self._check_prefetch(time.monotonic() - began)
 
@@ -548,8 +551,12 @@ class ConsumerMixin:
         if not is_delivery(self.request):
             return error or RejectMessage(reason)
         # The handler's own error is not raised: Celery would log its text, which may hold values.
+        details = "" if error is None else error_message(error)
+        result = printable(reason)
+        if details not in result:
+            result += f": {details}"
         try:
-            return DeadLettered(reason) if dead_letter(self, reason) else RejectMessage(reason)
+            return DeadLettered(result) if dead_letter(self, reason) else RejectMessage(result)
         except Exception as trouble:  # each transport has errors of its own
             logger.warning(
                 "%s: message %r is rejected, without the reason in its headers: %s",
@@ -558,7 +565,7 @@ class ConsumerMixin:
                 type(trouble).__name__,
                 extra=self._extra("delivery_rejected", reason),
             )
-            return RejectMessage(reason)
+            return RejectMessage(result)
 
     def _requeue(self, reason: str) -> Reject:
         """What to raise where the broker did not take the message; after a moment, for it comes at once."""
@@ -606,7 +613,7 @@ def _seconds_until(eta: datetime) -> float:
 def _without_values(retry: Any) -> Any:
     """Celery logs and stores the error for which a task is retried, whose text may hold values."""
     if isinstance(retry.exc, BaseException):
-        compat.replace_retry_cause(retry, class_name(retry.exc))
+        compat.replace_retry_cause(retry, error_summary(retry.exc))
     return retry
 
 

@@ -22,6 +22,7 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_utc
+from django_outbox.error_details import error_message
 from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
 
@@ -99,7 +100,7 @@ class ArchiveInUse:
                 raise TypeError("an async function keeps nothing unless it is awaited")
         except Exception as error:
             # The error's text may quote messages, so only its type is reported.
-            raise ArchiveFailed(self._name, len(found), error) from error
+            raise ArchiveFailed(self._name, len(found), error, error_message(error)) from error
         return ids
 
 

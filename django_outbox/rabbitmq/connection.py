@@ -21,7 +21,7 @@ import pika
 from pika import exceptions, frame, spec
 from pika.adapters.select_connection import IOLoop
 
-from django_outbox.logs import class_name, where_raised
+from django_outbox.logs import Traceback, class_name
 from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq import compat
 from django_outbox.rabbitmq.frames import RawDelivery
@@ -155,7 +155,7 @@ class Connection:
             logger.error(
                 "The I/O thread of a RabbitMQ connection failed: %s.\n%s",
                 class_name(error),
-                where_raised(error),
+                Traceback(error),
                 extra={"event": "unforeseen", "error": class_name(error)},
             )
             self._end(CloseReason(f"the I/O thread failed: {type(error).__name__}"))

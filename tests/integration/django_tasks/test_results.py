@@ -88,6 +88,15 @@ def test_a_failure_names_the_error_and_its_place_and_no_value(
     assert SECRET not in result.errors[0].traceback + caplog.text
 
 
+def test_with_details_a_failure_shows_its_message(outbox_settings, caplog):
+    outbox_settings(MAX_ATTEMPTS=1, SHOW_ERROR_DETAILS=True)
+    result = tasks.book_and_fail.enqueue(SECRET)
+    relay_all()
+    result.refresh()
+    for text in (result.errors[0].traceback, caplog.text, OutboxMessage.objects.get().last_error):
+        assert SECRET in text
+
+
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_an_outage_of_the_database_is_no_failure_of_the_task(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=1)
