@@ -29,7 +29,7 @@ from django_outbox.batches import (
     Settlement,
 )
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import bounded
+from django_outbox.databases import bounded, compat
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.claims import (
     EXPIRED,
@@ -235,11 +235,7 @@ class Database(ABC):
     def is_in_transaction(self) -> bool:
         """Whether a statement would not be committed by itself. Connects to nothing."""
         connection = self.connection
-        if connection.in_atomic_block:
-            return True
-        if connection.connection is None:
-            return not connection.settings_dict["AUTOCOMMIT"]
-        return not connection.autocommit
+        return compat.in_atomic_block(connection) or not compat.autocommits(connection)
 
     @abstractmethod
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
@@ -552,7 +548,11 @@ class Database(ABC):
     def loss(self) -> InterfaceError | None:
         """An error to raise if this thread's connection broke in the open transaction, even unnoticed."""
         connection = self.connection
-        if connection.connection is None or connection.closed_in_transaction or self._is_connected:
+        if (
+            connection.connection is None
+            or compat.was_closed_in_transaction(connection)
+            or self._is_connected
+        ):
             return None
         return InterfaceError(f"The connection to the database {self.alias!r} was lost.")
 
@@ -562,7 +562,7 @@ class Database(ABC):
 
     @property
     def _is_undone(self) -> bool:
-        return self.connection.needs_rollback or self.connection.closed_in_transaction
+        return compat.will_roll_back(self.connection)
 
     @contextmanager
     def transaction(self) -> Iterator[CursorWrapper]:
@@ -571,7 +571,7 @@ class Database(ABC):
         Raises ``ImproperlyConfiguredOutbox`` where autocommit is off: nothing would ever be committed.
         """
         connection = self.connection
-        if not connection.in_atomic_block and not connection.get_autocommit():
+        if not compat.in_atomic_block(connection) and not connection.get_autocommit():
             raise ImproperlyConfiguredOutbox(AUTOCOMMIT_IS_OFF.format(alias=self.alias))
         with self.atomic(), self.connection.cursor() as cursor:
             yield cursor

@@ -9,11 +9,11 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from django.core.exceptions import FullResultSet
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import QuerySet
 
+from django_outbox.databases import compat
 from django_outbox.databases.clock import sql_of_now
 
 
@@ -32,7 +32,7 @@ def scalars(connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]) -> 
     now, params = sql_of_now(connection)
     columns, params = [now], [*params]
     for query in queries:
-        sql, its_params = compiled(query.rows)
+        sql, its_params = compat.sql_of(query.rows)
         if not query.is_value:
             where = f" WHERE {query.where}" if query.where else ""
             sql = f"SELECT count(*) FROM ({sql}) AS counted{where}"
@@ -69,7 +69,7 @@ def grouped(
     most: int,
 ) -> list[Group]:
     """The largest groups. ``oldest`` is the column whose least value each tells."""
-    sql, params = compiled(rows)
+    sql, params = compat.sql_of(rows)
     statement = _GROUPED.format(rows=sql, by=", ".join(by), oldest=oldest, most=most)
     with connection.cursor() as cursor:
         cursor.execute(statement, params)
@@ -99,13 +99,10 @@ def search(
     now, now_params = sql_of_now(connection)
     tables, params = list[str](), [*now_params]
     for number, part in enumerate(parts):
-        sql, part_params = compiled(part)
+        sql, part_params = compat.sql_of(part)
         tables.append(f"SELECT * FROM ({sql}) AS part{number}")
         params += part_params
-    try:
-        condition, its_params = wanted.query.get_compiler(wanted.db).compile(wanted.query.where)
-    except FullResultSet:  # every row matches
-        condition, its_params = "1 = 1", ()
+    condition, its_params = compat.condition_of(wanted)
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT {quote('id')}, {quote('status')}, {quote('topic')},"
@@ -138,15 +135,9 @@ def estimated_rows(queries: Sequence[QuerySet[Any, Any]]) -> list[int] | None:
     if estimate is None:
         return None
     # As scalar subqueries: they are planned and never run, so it matters not how many rows they have.
-    parts = [compiled(query) for query in queries]
+    parts = [compat.sql_of(query) for query in queries]
     text = ", ".join(f"({sql})" for sql, _ in parts)
     return estimate(connection, text, [param for _, params in parts for param in params])
-
-
-def compiled(query: QuerySet[Any, Any]) -> tuple[str, tuple[Any, ...]]:
-    """The query's SQL and parameters, to be part of a larger statement."""
-    sql, params = query.query.get_compiler(query.db).as_sql()
-    return sql, tuple(params)
 
 
 def _by_postgresql(connection: BaseDatabaseWrapper, sql: str, params: list[Any]) -> list[int]:

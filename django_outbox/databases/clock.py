@@ -12,9 +12,10 @@ from django.conf import settings
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.functions import Now
-from django.db.models.sql import Query
 from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
+
+from django_outbox.databases import compat
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
@@ -35,11 +36,7 @@ class DatabaseNow(Now):
 
 def sql_of_now(connection: BaseDatabaseWrapper) -> tuple[str, Any]:
     """``DatabaseNow`` for raw SQL, with its parameters."""
-    query = Query(None)
-    sql, params = query.get_compiler(connection=connection).compile(
-        DatabaseNow().resolve_expression(query)
-    )
-    return sql, params
+    return compat.expression_of(DatabaseNow(), connection)
 
 
 def read_clock(alias: str) -> datetime:

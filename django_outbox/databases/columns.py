@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import CharField, JSONField, TextField
 
+from django_outbox.databases import compat
+
 if TYPE_CHECKING:
     _CharField = CharField[str, str]
     _TextField = TextField[str, str]
@@ -25,7 +27,7 @@ class ExactCharField(_CharField):
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
         parameters: dict[str, Any] = dict(super().db_parameters(connection))
         if connection.vendor == "mysql":
-            is_mariadb = getattr(connection, "mysql_is_mariadb", False)
+            is_mariadb = compat.is_mariadb(connection)
             parameters["type"] += " CHARACTER SET utf8mb4"
             parameters["collation"] = "utf8mb4_nopad_bin" if is_mariadb else "utf8mb4_0900_bin"
         return parameters

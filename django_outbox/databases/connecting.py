@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_outbox.databases import compat
+
 View = TypeVar("View", bound=Callable[..., Any])
 
 
@@ -20,7 +22,7 @@ def temporary_connection(alias: str) -> Iterator[None]:
     error ends a savepoint and not the transaction.
     """
     connection = connections[alias]
-    if connection.in_atomic_block:
+    if compat.in_atomic_block(connection):
         with transaction.atomic(using=alias):
             yield
         return
@@ -69,7 +71,7 @@ def notice_lost_server(connection: BaseDatabaseWrapper) -> None:
 
     What ``OPTIONS`` say goes before. One that is open is made anew: a loop keeps what it begins with.
     """
-    if not connection.in_atomic_block:
+    if not compat.in_atomic_block(connection):
         connection.close()
     settings = connection.settings_dict
     options = {**_NOTICE_LOST_SERVER, **settings["OPTIONS"]}
@@ -94,10 +96,10 @@ def refresh(connection: BaseDatabaseWrapper) -> None:
     ``CONN_MAX_AGE = 0`` closes a connection at the end of a request. A loop has none: it keeps its
     connection, rather than making a new one at every poll. Nothing happens inside a transaction.
     """
-    if connection.in_atomic_block:
+    if compat.in_atomic_block(connection):
         return
     if connection.settings_dict["CONN_MAX_AGE"] == 0:
-        connection.close_at = None
+        compat.ignore_max_age(connection)
     connection.close_if_unusable_or_obsolete()
 
 

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.backends.ddl_references import Statement
 from django.db.models import Index, Model, Q
+
+from django_outbox.databases import compat
 
 # The statement of MySQL and MariaDB that does nothing: Django executes one for every index.
 _NOTHING = "DO 0"
@@ -36,17 +37,17 @@ class VendorIndex(Index):
         schema_editor: BaseDatabaseSchemaEditor,
         using: str = "",
         **kwargs: Any,
-    ) -> Statement:
+    ) -> Any:
         form = self._form(schema_editor)
         if form is None:
-            return Statement(_NOTHING)
+            return compat.ddl_statement(_NOTHING)
         return form.create_sql(model, schema_editor, using=using, **kwargs)
 
     def remove_sql(
         self, model: type[Model], schema_editor: BaseDatabaseSchemaEditor, **kwargs: Any
     ) -> Any:
         if self._form(schema_editor) is None:
-            return Statement(_NOTHING)
+            return compat.ddl_statement(_NOTHING)
         return super().remove_sql(model, schema_editor, **kwargs)
 
     def deconstruct(self) -> tuple[str, Sequence[Any], dict[str, Any]]:

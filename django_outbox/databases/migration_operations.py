@@ -16,6 +16,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Model
 
+from django_outbox.databases import compat
 from django_outbox.databases.listening import SLEEP_LOCK, channel_of, lock_key
 
 
@@ -158,8 +159,8 @@ class AddIndexBesideWriters(AddIndex):
                     "SELECT 1 FROM pg_partitioned_table WHERE partrelid = to_regclass(%s)",
                     [schema_editor.quote_name(model._meta.db_table)],
                 )
-                how["concurrently"] = not (cursor.fetchone() or connection.in_atomic_block)
-        if not schema_editor.collect_sql:
+                how["concurrently"] = not (cursor.fetchone() or compat.in_atomic_block(connection))
+        if not compat.collects_sql(schema_editor):
             with connection.cursor() as cursor:
                 known = connection.introspection.get_constraints(cursor, model._meta.db_table)
             if self.index.name in known:  # of a run that was interrupted, and may be invalid

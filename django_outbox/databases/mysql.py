@@ -7,7 +7,6 @@ them, before its transaction begins, so that its snapshot holds what the one bef
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -20,6 +19,7 @@ from django.db import DatabaseError, Error, IntegrityError, connections
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.batches import Limits
+from django_outbox.databases import compat
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
     NEW_COLUMNS,
@@ -148,8 +148,6 @@ JSON_TABLE('[{ids}]', '$[*]' COLUMNS (row_id BIGINT PATH '$')) AS listed
 STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
 """
 _DELETE = f"DELETE message FROM {_LISTED}"
-#: As Django writes it for a list of ids.
-_DJANGOS_DELETE = re.compile(r"DELETE FROM (`\w+`) WHERE \1\.`id` IN \([%s, ]+\)")
 _SET = """
 UPDATE {table} FORCE INDEX (PRIMARY)
 SET {changes}, lease_token = NULL, lease_expires_at = NULL
@@ -278,7 +276,7 @@ class MySQL(Database):
     ) -> set[UUID]:
         new: set[UUID] = set()
         # MySQL sets this time-out for a whole session only, which would be the handler's as well.
-        waiting = _WAITING.format(ceil(max_wait)) if self.connection.mysql_is_mariadb else ""
+        waiting = _WAITING.format(ceil(max_wait)) if compat.is_mariadb(self.connection) else ""
         with self.connection.cursor() as cursor:
             for chunk in chunks(rows):
                 new |= self._insert_chunk(cursor, waiting, consumer, chunk)
@@ -317,7 +315,7 @@ class MySQL(Database):
 
     @property
     def dialect(self) -> Dialect:
-        return MARIADB if self.connection.mysql_is_mariadb else MYSQL
+        return MARIADB if compat.is_mariadb(self.connection) else MYSQL
 
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
         with self._one_relay_claims() as mine, self.transaction() as cursor:
@@ -424,10 +422,10 @@ class MySQL(Database):
     @contextmanager
     def transaction(self) -> Iterator[CursorWrapper]:
         """At READ COMMITTED: above it InnoDB locks gaps between rows, and producers would wait."""
-        outermost = not self.connection.in_atomic_block
+        outermost = not compat.in_atomic_block(self.connection)
         by_primary_key = self.connection.execute_wrapper(self._by_primary_key)
         with super().transaction() as cursor, by_primary_key:
-            if outermost and self.connection.isolation_level != "read committed":
+            if outermost and not compat.is_read_committed(self.connection):
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             yield cursor
 
@@ -439,12 +437,11 @@ class MySQL(Database):
         By another index, which the optimizer prefers for a few busy rows among many ids, they would
         lock those of others too, and each be a deadlock for the other.
         """
-        found = _DJANGOS_DELETE.fullmatch(sql)
-        if found and all(isinstance(each, int) for each in params):
+        if table := compat.table_deleted_by_id(sql, params):
             ids = ", ".join(map(str, params))
-            return execute(_DELETE.format(table=found[1], ids=ids), None, many, context)
-        hinted = f"UPDATE {self.table} FORCE INDEX (PRIMARY) SET "
-        return execute(sql.replace(f"UPDATE {self.table} SET ", hinted, 1), params, many, context)
+            return execute(_DELETE.format(table=table, ids=ids), None, many, context)
+        hinted = compat.with_index_hint(sql, self.table, "FORCE INDEX (PRIMARY)")
+        return execute(hinted, params, many, context)
 
     @contextmanager
     def _one_relay_claims(self) -> Iterator[bool]:

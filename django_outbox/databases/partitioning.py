@@ -17,6 +17,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Model, Q
 
+from django_outbox.databases import compat
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.errors import is_lock_timeout
 from django_outbox.databases.migration_operations import WakeSleepingRelays
@@ -321,9 +322,10 @@ class PartitionOutbox(Operation):
             connection.alias, model
         ):
             return ""
-        if schema_editor.collect_sql:
-            schema_editor.collected_sql.append(
-                "-- Partitions the outbox: the statements depend on what is in the database."
+        if compat.collects_sql(schema_editor):
+            compat.collect_comment(
+                schema_editor,
+                "Partitions the outbox: the statements depend on what is in the database.",
             )
             return ""
         return model._meta.db_table

@@ -13,12 +13,12 @@ from weakref import WeakSet
 
 from django.db import DataError, NotSupportedError, OperationalError, connections
 from django.db import Error as DatabaseError
-from django.db.backends.postgresql.psycopg_any import IsolationLevel, is_psycopg3
 from django.db.backends.utils import CursorWrapper
 from django.db.transaction import atomic
 
 from django_outbox.batches import Limits
 from django_outbox.conf import outbox_settings
+from django_outbox.databases import compat
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
     INBOX_LOCK_TIMEOUT,
@@ -293,7 +293,7 @@ class PostgreSQL(Database):
     """PostgreSQL 14 and later, as Django 5.2 asks for."""
 
     vendor = "postgresql"
-    supports_notify = is_psycopg3
+    supports_notify = compat.uses_psycopg3()
     supports_due_since = True
     copied_as: ClassVar[Mapping[str, str]] = {
         "message_id": "message_id::text",
@@ -433,7 +433,9 @@ class PostgreSQL(Database):
             cursor.execute(sql, (consumer, str(values[0]), *values[1:]))
             if cursor.rowcount == 1:
                 return {values[0]}
-            if self.connection.savepoint_ids:  # the transaction goes on, and is the caller's
+            if compat.in_nested_block(
+                self.connection
+            ):  # the transaction goes on, and is the caller's
                 cursor.execute(f"SELECT {_RESET_LOCK_TIMEOUT}")
             return set()
 
@@ -459,18 +461,14 @@ class PostgreSQL(Database):
         # After an error that a cursor raised Django goes on, and the server makes a rollback of the commit.
         connection = self.connection
         return bool(
-            connection.needs_rollback
-            or connection.closed_in_transaction
+            compat.will_roll_back(connection)
             or connection.connection.info.transaction_status == _IN_ERROR
         )
 
     @property
     def _has_snapshot_isolation(self) -> bool:
         """Whether the transaction sees the database as it was at its beginning."""
-        connection: Any = self.connection  # the stubs do not know its isolation_level
-        if connection.connection is None:
-            connection.ensure_connection()
-        return bool(connection.isolation_level == IsolationLevel.REPEATABLE_READ)
+        return compat.is_repeatable_read(self.connection)
 
     def _unseen(
         self, insert: Callable[[Sequence[Row]], Written], rows: Sequence[Row]
@@ -521,7 +519,7 @@ class PostgreSQL(Database):
 
     def _isolation(self) -> list[str]:
         """The claim has to see the leases of the claim that it waited for."""
-        is_first = not self.connection.in_atomic_block
+        is_first = not compat.in_atomic_block(self.connection)
         return ["SET TRANSACTION ISOLATION LEVEL READ COMMITTED"] if is_first else []
 
     def _calls_before_claim(self, limits: Limits) -> list[str]:
@@ -531,7 +529,7 @@ class PostgreSQL(Database):
         claim's statement, so that the claim's snapshot is newer than the lock.
         """
         calls = []
-        if not self.connection.in_atomic_block:
+        if not compat.in_atomic_block(self.connection):
             calls.append(_CLAIM_SETTINGS.format(max_wait=CLAIM_LOCK_TIMEOUT))
         if not limits.unordered.is_everything:
             calls.append(self._claim_lock)
@@ -544,7 +542,7 @@ class PostgreSQL(Database):
     @contextmanager
     def transaction_between_claims(self) -> Iterator[CursorWrapper]:
         # In a transaction of the caller's the lock would last until that ends, and no relay would work.
-        is_ours = not self.connection.in_atomic_block
+        is_ours = not compat.in_atomic_block(self.connection)
         with self.transaction() as cursor:
             if is_ours:
                 # As a claim: what the claims before it have committed has to be seen.
@@ -608,7 +606,7 @@ class PostgreSQL(Database):
 
     def notice_lost_client(self) -> None:
         connection = self.connection
-        if connection.in_atomic_block or connection.connection in self._watched:
+        if compat.in_atomic_block(connection) or connection.connection in self._watched:
             return
         with connection.cursor() as cursor:
             cursor.execute(_NOTICE_LOST_CLIENT, [connection.connection.info.backend_pid])

@@ -20,30 +20,22 @@ from weakref import WeakKeyDictionary
 
 from django.db.backends.utils import CursorWrapper
 
+from django_outbox.databases import compat
+
 
 def run_together(
     cursor: CursorWrapper, commands: Sequence[str], params: Sequence[Any]
 ) -> list[tuple[Any, ...]]:
     """Run the commands one after the other; the rows of the last one. ``params`` are those of all."""
-    # Imported here: migrations import this module on every database, most of them without psycopg.
-    from django.db.backends.postgresql.psycopg_any import is_psycopg3
-
+    is_psycopg3 = compat.uses_psycopg3()
     if is_psycopg3:
-        _bind_here(cursor)
+        # The server binds parameters only for a single command.
+        compat.bind_on_client(cursor)
     cursor.execute("; ".join(commands), params)
     while is_psycopg3 and cursor.nextset():  # psycopg2 has the last result only
         pass
     rows: list[tuple[Any, ...]] = cursor.fetchall()
     return rows
-
-
-def _bind_here(cursor: CursorWrapper) -> None:
-    """Parameters that travel apart, as with the option ``server_side_binding``, go with one command."""
-    from django.db.backends.postgresql.psycopg_any import ClientCursor  # there with psycopg 3 only
-
-    if not isinstance(cursor.cursor, ClientCursor):
-        cursor.cursor.close()
-        cursor.cursor = ClientCursor(cursor.cursor.connection)
 
 
 class PreparedStatements:

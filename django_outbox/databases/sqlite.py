@@ -13,6 +13,7 @@ from uuid import UUID
 from django.db import connections
 
 from django_outbox.batches import Limits
+from django_outbox.databases import compat
 from django_outbox.databases.base import (
     NEW_COLUMNS,
     SETTLED,
@@ -173,7 +174,7 @@ class SQLite(Database):
 
     @contextmanager
     def one_at_a_time(self, name: str) -> Iterator[bool]:
-        if self.connection.is_in_memory_db():
+        if compat.is_in_memory(self.connection):
             with _within_this_process(f"{self.connection.settings_dict['NAME']}\n{name}") as mine:
                 yield mine
             return

@@ -371,9 +371,8 @@ class MongoDB(Database):
         return held
 
     def seconds_until_due(self, limits: Limits) -> float | None:
-        with (
-            database_errors()
-        ):  # The backend does not translate the errors of a cursor's later batches.
+        # The backend does not translate the errors of a cursor's later batches.
+        with database_errors():
             waiting = self._claimable(limits).order_by("available_at", "id")
             due = waiting.values_list("available_at", flat=True).first()
         if due is None:

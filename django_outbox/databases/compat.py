@@ -1,0 +1,168 @@
+"""Every use of a private API of Django's SQL backends and query compiler by the outbox and the inbox.
+
+Each use has a canary in tests/integration/databases/test_compat.py, which fails when a new release changes what
+this module relies on. Django's interface for database backends (``connection.features``, ``connection.ops`` and the
+methods of ``BaseDatabaseWrapper``) is used directly.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from django.core.exceptions import FullResultSet
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.ddl_references import Statement
+from django.db.backends.utils import CursorWrapper
+from django.db.models import Expression, QuerySet
+from django.db.models.base import ModelState
+from django.db.models.sql import Query
+
+# The state of a connection. None of these functions connects, as the public get_autocommit() would.
+
+
+def in_atomic_block(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether an ``atomic()`` block is open."""
+    return connection.in_atomic_block
+
+
+def in_nested_block(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the innermost ``atomic()`` block is inside another transaction."""
+    return bool(connection.savepoint_ids)
+
+
+def autocommits(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection is in autocommit mode, or will be when it is opened."""
+    if connection.connection is None:
+        return bool(connection.settings_dict["AUTOCOMMIT"])
+    return connection.autocommit
+
+
+def was_closed_in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection was closed inside the open ``atomic()`` block."""
+    return connection.closed_in_transaction
+
+
+def will_roll_back(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether Django knows that the open transaction cannot be committed."""
+    return connection.needs_rollback or was_closed_in_transaction(connection)
+
+
+def had_errors(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection has raised an error that may mean that it is broken."""
+    return connection.errors_occurred
+
+
+def ignore_max_age(connection: BaseDatabaseWrapper) -> None:
+    """Keep the open connection from being closed because of ``CONN_MAX_AGE``."""
+    connection.close_at = None
+
+
+# Queries, instances and migrations.
+
+
+def sql_of(rows: QuerySet[Any, Any]) -> tuple[str, tuple[Any, ...]]:
+    """Return the queryset's SQL and parameters, for use in a larger statement."""
+    sql, params = rows.query.get_compiler(rows.db).as_sql()
+    return sql, tuple(params)
+
+
+def condition_of(rows: QuerySet[Any, Any]) -> tuple[str, tuple[Any, ...]]:
+    """Return the SQL and parameters of the queryset's WHERE clause."""
+    try:
+        sql, params = rows.query.get_compiler(rows.db).compile(rows.query.where)
+    except FullResultSet:
+        return "1 = 1", ()
+    return sql, tuple(params)
+
+
+def expression_of(expression: Expression, connection: BaseDatabaseWrapper) -> tuple[str, Any]:
+    """Return the SQL and parameters of an expression that refers to no column."""
+    query = Query(None)
+    return query.get_compiler(connection=connection).compile(expression.resolve_expression(query))
+
+
+def loaded_state(alias: str) -> ModelState:
+    """Return the ``_state`` of an instance that was loaded from this database."""
+    state = ModelState()
+    state.adding = False
+    state.db = alias
+    return state
+
+
+def ddl_statement(sql: str) -> Statement:
+    """Return the SQL as the object that a schema editor expects from an index."""
+    return Statement(sql)
+
+
+def collects_sql(schema_editor: Any) -> bool:
+    """Return whether the schema editor only prints its statements, as in ``sqlmigrate``."""
+    return bool(schema_editor.collect_sql)
+
+
+def collect_comment(schema_editor: Any, text: str) -> None:
+    """Add a comment to the output of ``sqlmigrate``."""
+    schema_editor.collected_sql.append(f"-- {text}")
+
+
+# PostgreSQL. The imports are local because projects on other databases have no psycopg.
+
+
+def uses_psycopg3() -> bool:
+    """Return whether Django has chosen psycopg 3 rather than psycopg2."""
+    from django.db.backends.postgresql.psycopg_any import is_psycopg3
+
+    return is_psycopg3
+
+
+def is_repeatable_read(connection: Any) -> bool:
+    """Return whether ``OPTIONS`` set REPEATABLE READ. Connects if necessary."""
+    from django.db.backends.postgresql.psycopg_any import IsolationLevel
+
+    if connection.connection is None:
+        connection.ensure_connection()
+    return bool(connection.isolation_level == IsolationLevel.REPEATABLE_READ)
+
+
+def bind_on_client(cursor: CursorWrapper) -> None:
+    """Make a cursor of psycopg 3 merge parameters into the statement, even with ``server_side_binding``."""
+    from django.db.backends.postgresql.psycopg_any import ClientCursor
+
+    if not isinstance(cursor.cursor, ClientCursor):
+        cursor.cursor.close()
+        cursor.cursor = ClientCursor(cursor.cursor.connection)
+
+
+# MySQL and MariaDB. The ORM has no index hints, so two of the statements that it writes are recognised by their text.
+
+_DELETE_BY_ID = re.compile(r"DELETE FROM (`\w+`) WHERE \1\.`id` IN \([%s, ]+\)")
+
+
+def is_mariadb(connection: Any) -> bool:
+    """Return whether the server is MariaDB rather than MySQL. Connects if necessary."""
+    return bool(connection.mysql_is_mariadb)
+
+
+def is_read_committed(connection: Any) -> bool:
+    """Return whether Django has set the open MySQL connection to READ COMMITTED."""
+    return bool(connection.isolation_level == "read committed")
+
+
+def table_deleted_by_id(sql: str, params: Sequence[Any]) -> str | None:
+    """Return the quoted table if this is the ORM's DELETE of a list of integer ids, or else None."""
+    found = _DELETE_BY_ID.fullmatch(sql)
+    return found[1] if found and all(isinstance(each, int) for each in params) else None
+
+
+def with_index_hint(sql: str, table: str, hint: str) -> str:
+    """Add the hint if this is the ORM's UPDATE of the quoted table. Return other statements unchanged."""
+    return sql.replace(f"UPDATE {table} SET ", f"UPDATE {table} {hint} SET ", 1)
+
+
+# SQLite.
+
+
+def is_in_memory(connection: Any) -> bool:
+    """Return whether the SQLite database has no file."""
+    return bool(connection.is_in_memory_db())
