@@ -30,7 +30,7 @@ from django_outbox.celery.publisher import (
     TaskRoute,
 )
 from django_outbox.conf import Problem, seconds
-from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt
@@ -99,7 +99,10 @@ class CallPublisher(TaskPublisher):
             call = stored_call(message)
         except EncryptionError as error:
             # The error's own text names places and keys, never values.
-            return Receipt(message.id, Outcome.REJECTED, f"it cannot be opened: {error}")
+            reason = f"it cannot be decrypted: {error}"
+            if provider_outage(error):
+                return Receipt(message.id, Outcome.POSTPONED, reason, cause="outage")
+            return Receipt(message.id, Outcome.REJECTED, reason)
         properties = dict(call.properties)
         if call.expires is not None:
             left = (call.expires - datetime.now(UTC)).total_seconds()

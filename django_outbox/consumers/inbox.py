@@ -355,9 +355,13 @@ class InboxCache:
     keep: timedelta | None
 
     def contains(self, consumer: str, message: Message) -> bool:
-        """Whether the cache still has the message."""
+        """Return whether the cache still has the message. Raises ``PostponeMessage`` if the cache is down."""
         ids = {message.id, message.unbound_id} - {None}
-        return bool(self.cache.get_many([self._key(consumer, each) for each in ids]))
+        try:
+            return bool(self.cache.get_many([self._key(consumer, each) for each in ids]))
+        except Exception as error:  # each cache backend has errors of its own
+            reason = f"the cache of OUTBOX['CONSUMERS']['SEEN_IN'] raised {class_name(error)}"
+            raise PostponeMessage(timedelta(seconds=5), reason) from error
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Keep the message of this row as long as the inbox table would."""

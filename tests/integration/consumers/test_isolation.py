@@ -16,6 +16,7 @@ from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
+from django_outbox.consumers.registry import Mode
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import KeyringError, provider_outage
 from django_outbox.exceptions import RejectMessage
@@ -24,6 +25,7 @@ from django_outbox.signals import consumer_failed
 from tests.conftest import WITH_MONGODB
 from tests.support.key_service import key_provider_down
 from tests.support.messages import received
+from tests.support.ports import free_port
 
 HANDLED = Ack(Processed.HANDLED)
 ESCAPING = [
@@ -130,6 +132,16 @@ def test_an_outage_of_the_key_provider_survives_pickling():
     with key_provider_down(), pytest.raises(KeyringError) as raised:
         keyring()
     assert provider_outage(pickle.loads(pickle.dumps(raised.value)))
+
+
+def test_a_seen_cache_that_is_down_counts_no_attempt(database, settings, outbox_settings):
+    backend = "django.core.cache.backends.redis.RedisCache"
+    settings.CACHES = {
+        "default": {"BACKEND": backend, "LOCATION": f"redis://127.0.0.1:{free_port()}"}
+    }
+    outbox_settings(CONSUMERS={"SEEN_IN": "cache"})
+    consumer = ledger(lambda message: None, mode=Mode.SEEN, max_attempts=1)
+    assert isinstance(deliver(consumer, received()), Postpone)
 
 
 def call_in_celery(handler, **options):

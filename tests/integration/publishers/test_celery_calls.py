@@ -42,8 +42,10 @@ from django_outbox.models import OutboxMessage, Status
 from django_outbox.observers import Observer, add_observer, remove_observer
 from django_outbox.rabbitmq.subscription import Subscription
 from django_outbox.relay.loop import Relay
+from django_outbox.testing import Outbox
 from tests.support import services
 from tests.support.celery_apps import no_app_stays
+from tests.support.key_service import key_provider_down
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker, Node
 from tests.support.workers import Workers, workers
@@ -522,6 +524,10 @@ def test_arguments_can_be_sealed_until_they_are_sent(
         add.apply_async(("Ada", 2), link=add.s("Grace"))
     [call] = calls_in_table()
     assert list(call.payload["call"]) == [WRAPPER]
+    with key_provider_down():
+        relay()
+    assert OutboxMessage.objects.values_list("status", "attempts").get() == ("pending", 0)
+    Outbox().make_due()
     relay()
     [(properties, body)] = rabbitmq.take(queue)
     assert b"Ada" in body
