@@ -20,12 +20,11 @@ from uuid import UUID
 
 from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models.base import ModelState
 from django.utils.asyncio import async_unsafe
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases import Database, compat, database_for, outbox_alias
 from django_outbox.databases.base import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT, NewMessage
 from django_outbox.encryption.jwe import WRAPPER
 from django_outbox.event_types.adapters import EventInstance, plain_payload
@@ -607,9 +606,7 @@ def _instance(
     keeps the names once for all instances: a third of the memory that a dict for each would take.
     """
     message = OutboxMessage.__new__(OutboxMessage)
-    message._state = ModelState()
-    message._state.adding = False
-    message._state.db = alias
+    message._state = compat.loaded_state(alias)
     message.message_id = row.message_id
     message.topic = row.topic
     message.schema_version = row.schema_version

@@ -15,7 +15,7 @@ from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import KNOWN_VENDORS, database_for, outbox_alias
+from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.models import OutboxMessage, RelayProcess
 from django_outbox.operations.stats import Stats, collect_stats
@@ -104,7 +104,7 @@ def check_server(
 
 def _begins_immediate(connection: BaseDatabaseWrapper) -> bool:
     # A database in memory belongs to one process: nobody else can hold its lock.
-    if connection.is_in_memory_db():  # type: ignore[attr-defined]
+    if compat.is_in_memory(connection):
         return True
     mode = connection.settings_dict["OPTIONS"].get("transaction_mode") or ""
     return str(mode).upper() in ("IMMEDIATE", "EXCLUSIVE")
@@ -118,7 +118,7 @@ def _chosen_isolation(connection: BaseDatabaseWrapper) -> str | None:
 
 def _isolation_of_server(connection: BaseDatabaseWrapper) -> str:
     # The variable has one name that MariaDB of all versions knows, and another that MySQL 8 knows.
-    name = "tx_isolation" if connection.mysql_is_mariadb else "transaction_isolation"  # type: ignore[attr-defined]
+    name = "tx_isolation" if compat.is_mariadb(connection) else "transaction_isolation"
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT @@{name}")
         return str(cursor.fetchone()[0]).lower().replace("-", " ")

@@ -18,7 +18,7 @@ from django.apps import apps
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_outbox.databases import database_for
+from django_outbox.databases import compat, database_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 #: Also the prefix of the log messages by which an idle connector moves on.
@@ -293,7 +293,7 @@ class BinaryLog(Log):
             "database.include.list": self._setting("NAME"),
             "table.include.list": f"{self._setting('NAME')}.{self.table}",
         }
-        if self.connection.mysql_is_mariadb:  # type: ignore[attr-defined]
+        if compat.is_mariadb(self.connection):
             settings["connector.class"] = "io.debezium.connector.mariadb.MariaDbConnector"
         return settings
 

@@ -80,7 +80,10 @@ def condition_of(rows: QuerySet[Any, Any]) -> tuple[str, tuple[Any, ...]]:
 def expression_of(expression: Expression, connection: BaseDatabaseWrapper) -> tuple[str, Any]:
     """Return the SQL and parameters of an expression that refers to no column."""
     query = Query(None)
-    return query.get_compiler(connection=connection).compile(expression.resolve_expression(query))
+    sql, params = query.get_compiler(connection=connection).compile(
+        expression.resolve_expression(query)
+    )
+    return sql, params
 
 
 def loaded_state(alias: str) -> ModelState:

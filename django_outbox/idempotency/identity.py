@@ -115,7 +115,7 @@ def _content(request: Any, plain: HttpRequest) -> Iterator[bytes]:
         stream.seek(start)
 
 
-def _multipart(request: HttpRequest, stream: IO[bytes]) -> Iterator[bytes]:
+def _multipart(request: HttpRequest, stream: Any) -> Iterator[bytes]:
     """Yield the parts of a form, because a retry has another boundary between the same parts.
 
     The form is parsed separately, so that the view's own parsers and upload handlers run once and see everything.
