@@ -107,6 +107,16 @@ def test_a_task_that_raises_is_tried_again_and_in_the_end_dead_lettered(
     assert ProcessedMessage.objects.count() == 2
 
 
+def test_details_of_an_error_are_logged_and_stay_out_of_the_headers(database, plant, workers):
+    outbox = {**plant.outbox, "SHOW_ERROR_DETAILS": True}
+    worker = workers.celery(outbox, plant.broker.url, plant.queue)
+    plant.call(order(do="raise", name="Lovelace"), BOOK)
+    plant.wait_for_dead(1)
+    [(dead, _)] = plant.dead_letters()
+    worker.wait_for_line("ValueError: Lovelace")
+    assert "Lovelace" not in str(dead.headers)
+
+
 def test_retries_do_not_wait_in_the_workers_memory(
     database: Database, plant: Plant, workers: Workers
 ) -> None:

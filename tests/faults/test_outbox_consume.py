@@ -176,6 +176,16 @@ def test_what_is_given_up_is_dead_lettered_with_its_reason_and_nothing_of_the_er
     assert not ProcessedMessage.objects.exists()
 
 
+def test_details_of_an_error_are_logged_and_stay_out_of_the_headers(database, plant, workers):
+    consumer = workers.outbox_consume(
+        {**plant.outbox, "SHOW_ERROR_DETAILS": True}, "--queue", plant.queue
+    )
+    plant.publish(order(do="raise", name="Lovelace"))
+    ((properties, _),) = plant.dead_letters(at_least=1)
+    consumer.wait_for_line("ValueError: Lovelace")
+    assert "Lovelace" not in str(properties.headers)
+
+
 def test_a_topic_of_the_next_version_is_handled_once_that_is_deployed(database, plant, workers):
     """Its binding is there already, and so are its events, while the old version still receives."""
     new = order()

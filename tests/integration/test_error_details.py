@@ -124,9 +124,7 @@ def test_a_reason_forges_no_line_in_the_log(failing, settings, caplog, error):
     assert_harmless(caplog.text)
 
 
-@pytest.mark.parametrize(
-    "command", [("outbox_discard", "--all", "--dry-run"), ("outbox_requeue", "--all", "--dry-run")]
-)
+@pytest.mark.parametrize("command", [("outbox_stats",), ("outbox_requeue", "--all", "--dry-run")])
 def test_a_stored_text_forges_no_line_in_a_command(database, command):
     produce()
     OutboxMessage.objects.update(status="dead", topic=FORGED, last_error=FORGED[2:])

@@ -10,22 +10,24 @@ from datetime import timedelta
 from time import sleep
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.management.arguments import database_errors_in_words
+from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.states import MessageState, explain
 from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats, collect_stats
 from django_outbox.operations.troubles import Trouble, troubles
+from django_outbox.text import printable
 from django_outbox.times import duration, in_words, with_zone
 
 #: The exit status where something has been stuck for too long.
 TOO_OLD: Final = 2
-_CLEAR: Final = "\x1b[H\x1b[2J"
+_CLEAR: Final = Verbatim("\x1b[H\x1b[2J")
 
 
-class Command(BaseCommand):
+class Command(OutboxCommand):
     """Counts by state, age, throughput, failures, relays. Reads little, however large the table is."""
 
     help = (
@@ -100,7 +102,7 @@ _WIDTH: Final = 80
 
 def stats_text(stats: Stats) -> str:
     """A few lines for a terminal."""
-    return "\n".join([*_head(stats), "", *_counts(stats), *_failures(stats), *_relays(stats)])
+    return lines([*_head(stats), "", *_counts(stats), *_failures(stats), *_relays(stats)])
 
 
 def _head(stats: Stats) -> Iterator[str]:
@@ -151,7 +153,9 @@ def _failure(group: FailureGroup) -> Iterator[str]:
     number = f"{group.count:,}{'+' if group.is_estimate else ''}"
     yield f"{number:>14}  {group.state:<10}  {group.topic}"[:_WIDTH]
     error = group.error or "no relay came back to say why"
-    yield " " * 16 + textwrap.shorten(error, _WIDTH - 16, placeholder=" …")
+    yield from textwrap.wrap(
+        printable(error), _WIDTH, initial_indent=" " * 16, subsequent_indent=" " * 16
+    )
 
 
 def _relays(stats: Stats) -> Iterator[str]:
@@ -169,4 +173,5 @@ def _relays(stats: Stats) -> Iterator[str]:
 def _relay(relay: RelaySeen) -> Iterator[str]:
     yield f"  {relay.name}, since {with_zone(relay.started_at)}"[:_WIDTH]
     for alias, reason in relay.open_breakers.items():
-        yield textwrap.shorten(f"    {alias} is down: {reason}", _WIDTH, placeholder=" …")
+        down = printable(f"{alias} is down: {reason}")
+        yield from textwrap.wrap(down, _WIDTH, initial_indent=" " * 4, subsequent_indent=" " * 6)

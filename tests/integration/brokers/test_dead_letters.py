@@ -95,6 +95,14 @@ def test_letters_are_listed_by_topic_and_reason_and_stay_in_their_order(plant):
     assert ids(plant.dead_letters(6)) == [each.id for each in [*issued, paid]]
 
 
+@quorum
+def test_a_reason_forges_no_line_and_controls_no_terminal(plant):
+    message = make_message()
+    give_up(plant, message, reason="x\nFORGED\x1b[2J\u202e")
+    for text in (run(), run("--id", str(message.id))):
+        assert r"x\nFORGED\u001b[2J\u202e" in text
+
+
 def test_however_often_people_look_no_letter_is_lost(plant):
     give_up(plant, *make_messages(3))
     for _ in range(25):  # more often than the default limit of RabbitMQ 4 allows
