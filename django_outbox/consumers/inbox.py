@@ -32,8 +32,8 @@ from django_outbox.consumers.registry import (
     is_registered,
 )
 from django_outbox.context import HandlingContext, context, fitted
-from django_outbox.databases import Database, alias_for, database_for
-from django_outbox.databases.errors import is_locked_file, lost_connection
+from django_outbox.databases import Database, alias_for, compat, database_for
+from django_outbox.databases.errors import is_locked_file, is_write_conflict, lost_connection
 from django_outbox.encryption.exceptions import UnknownKey, provider_outage
 from django_outbox.error_details import error_message
 from django_outbox.event_types.reading import read_message
@@ -404,6 +404,8 @@ def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) ->
 #: How often the connection to the database may be lost while one message is handled, before the message counts
 #: as the cause. Far above what restarts and failovers hit by chance.
 MAX_LOST_CONNECTIONS = 20
+#: How long a message waits after write conflicts on MongoDB, where other databases would wait for a lock.
+_CONFLICT_DELAY = timedelta(seconds=2)
 #: Messages that are counted in one process.
 _MAX_COUNTED = 10_000
 _lost_connections: Counter[tuple[str, UUID]] = Counter()
@@ -437,6 +439,9 @@ def failure_of(error: BaseException, alias: str) -> Failed:
         case _ if lost_connection(error):
             _close_broken()
             return Failed(Failure.UNAVAILABLE, "the connection to a database was lost")
+        case _ if is_write_conflict(error):
+            reason = "another transaction has written a document that the handler writes"
+            return Failed(Failure.POSTPONED, reason, _CONFLICT_DELAY)
         case _ if is_locked_file(error):
             return Failed(Failure.UNAVAILABLE, f"the database {alias!r} is locked")
         case _:
@@ -475,7 +480,7 @@ def count_lost_connection(consumer: str, messages: Sequence[Message], error: Exc
 def _close_broken() -> None:
     """Have the next message begin with new connections, but for those of a caller's transaction."""
     for connection in connections.all(initialized_only=True):
-        if connection.errors_occurred and not connection.in_atomic_block:
+        if compat.had_errors(connection) and not compat.in_atomic_block(connection):
             connection.close()
 
 
@@ -485,7 +490,7 @@ def database_answers(alias: str) -> bool:
     Inside a transaction of the caller it is not tried: replacing the connection would lose it.
     """
     connection = connections[alias]
-    if connection.in_atomic_block:
+    if compat.in_atomic_block(connection):
         return True
     try:
         connection.close()

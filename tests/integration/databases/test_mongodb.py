@@ -12,6 +12,9 @@ from django.db import DatabaseError, connection, transaction
 
 from django_outbox import Message, enqueue
 from django_outbox.consumers import Processed, once_outside, process_once
+from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.policy import Ack, Postpone
+from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases import Database
 from django_outbox.databases.errors import is_disconnect, is_transient
 from django_outbox.exceptions import EffectUndone, NotInTransaction
@@ -158,6 +161,26 @@ def test_a_handler_that_conflicts_each_time_is_run_as_often_as_elsewhere(
     with pytest.raises(DatabaseError):
         process_once("ledger", message, handle)
     assert runs == [[1], [2], [3], [4], [5]]
+
+
+@pytest.mark.parametrize("mode", ["exactly once", "seen"])
+def test_conflicts_with_a_transaction_that_stays_open_count_no_attempt(database, mode):
+    """The server keeps the transaction of a killed process open for a minute."""
+    change(1)
+
+    def handle(_):
+        with database.atomic():
+            business().update_one({}, {"$inc": {"number": 1}}, session=connection.session)
+
+    options = {"mode": Mode.SEEN} if mode == "seen" else {}
+    consumer = Consumer(name="ledger", handler=handle, max_attempts=1, **options)
+    message = Message(id=uuid4(), topic="invoice.issued", body="{}")
+    with connection.database.client.start_session() as killed:
+        killed.start_transaction()
+        business().update_one({}, {"$set": {"number": 100}}, session=killed)
+        assert isinstance(deliver(consumer, message), Postpone)
+    assert deliver(consumer, message) == Ack(Processed.HANDLED)
+    assert numbers() == [2]
 
 
 def test_a_handler_that_catches_an_error_of_the_database_has_not_handled(
