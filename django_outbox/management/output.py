@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, TextIO, cast
 
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper, SystemCheckError
 
@@ -47,7 +47,7 @@ class OutboxCommand(BaseCommand):
         # Django assigns stdout both in __init__() and, for call_command(stdout=…), in execute().
         if name == "stdout" and type(value) is OutputWrapper:
             value.ending = ""
-            value = _EscapingOutput(value)
+            value = _EscapingOutput(cast("TextIO", value))
         super().__setattr__(name, value)
 
     def execute(self, *args: Any, **options: Any) -> Any:

@@ -28,6 +28,10 @@ def main() -> None:
     # Not at import: the test reads the names from here, and its other children keep their settings.
     os.environ["DJANGO_SETTINGS_MODULE"] = "example_project.settings"
     os.environ["OUTBOX_PUBLISH_ON_COMMIT"] = "off"
+    from django.conf import settings
+
+    # The example runs with DEBUG. As in production, the messages of exceptions are to stay hidden.
+    settings.OUTBOX["SHOW_ERROR_DETAILS"] = False
     django.setup()
     from django.core.management import call_command
     from django.db import connection
