@@ -1,9 +1,12 @@
 """The relay connects to the broker that the URL of a Celery app names."""
 
+import socket
+
 import pytest
 from celery import Celery
 
 from django_outbox.celery.publisher import connection_options
+from django_outbox.rabbitmq.connection import Connection
 from django_outbox.rabbitmq.options import read_connection_options
 
 
@@ -34,3 +37,17 @@ def test_special_characters_in_credentials_and_virtual_host_are_kept(failover):
     first = addresses(f"amqp://a%40b:p%2F%25%5B@[::1]/x%20%2Fy%25{failover}")[0]
     found = (first.host, first.username, first.password, first.virtual_host)
     assert found == ("::1", "a@b", "p/%[", "x /y%")
+
+
+def test_the_relay_reaches_an_ipv6_address():
+    try:
+        server = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("this machine has no IPv6 loopback address")
+    with server:
+        server.settimeout(30)
+        app = Celery(broker=f"amqp://[::1]:{server.getsockname()[1]}", set_as_current=False)
+        connection = Connection(read_connection_options(connection_options(app), "test")[0], "test")
+        with server.accept()[0] as client:
+            assert client.recv(4) == b"AMQP"
+        connection.close()

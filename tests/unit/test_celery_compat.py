@@ -13,7 +13,7 @@ from celery.apps import worker as program
 from celery.exceptions import Retry
 from celery.utils import log
 from celery.worker import state
-from celery.worker.consumer import Consumer
+from celery.worker.consumer import Consumer, Tasks
 from celery.worker.request import Request
 from kombu.asynchronous.timer import Timer
 
@@ -115,7 +115,7 @@ def test_messages_pass_our_handlers(consumer):
     assert callable(celerys_handler), changed("Consumer.create_task_handler()")
     loop = inspect.getsource(consumer.loop)
     assert "obj.create_task_handler()" in loop, changed("how its loop gets the handler")
-    start = inspect.getsource(celery.worker.consumer.Tasks)
+    start = inspect.getsource(Tasks.start)
     assert "c.on_decode_error" in start, changed("Consumer.on_decode_error")
 
 
