@@ -1,12 +1,13 @@
-# The example project with everything around it, to try out and to take apart.
+# Your project with PostgreSQL, RabbitMQ, a relay and a consumer, for development.
+# Copy this file next to the Dockerfile, adapt the variables and the queue name to your settings, then run:
 #   printf 'OUTBOX_KEYRING=dev:primary:%s\nOUTBOX_INDEX_KEYRING=dev:primary:%s\n' \
-#     "$(openssl rand -base64 32)" "$(openssl rand -base64 32)" > deploy/.env
-#   docker compose -f deploy/compose.yaml up --build
+#     "$(openssl rand -base64 32)" "$(openssl rand -base64 32)" >> .env
+#   docker compose up --build
 
 x-project: &project
-  image: outbox-example
+  image: myproject
   environment: &environment
-    DEBUG: "true" # Django's own server, with the admin's files: for trying out only
+    DEBUG: "true" # lets runserver serve the admin's static files; never use it in production
     ALLOWED_HOSTS: localhost
     DATABASE_URL: postgres://outbox:outbox@postgres/outbox
     OUTBOX_BROKER_URL: amqp://outbox:outbox@rabbitmq/%2F
@@ -33,7 +34,7 @@ services:
     environment:
       RABBITMQ_DEFAULT_USER: outbox
       RABBITMQ_DEFAULT_PASS: outbox
-    hostname: rabbitmq # its data belong to this name
+    hostname: rabbitmq # RabbitMQ stores its data under the host name
     volumes:
       - rabbitmq:/var/lib/rabbitmq
     ports:
@@ -46,9 +47,7 @@ services:
 
   migrate:
     <<: *project
-    build:
-      context: ..
-      dockerfile: deploy/Dockerfile
+    build: .
     command: ["migrate"]
     restart: "no"
     depends_on:
@@ -78,7 +77,7 @@ services:
       - --readiness-file=/tmp/ready
       - --metrics-port=9300
       - --metrics-host=0.0.0.0
-    # Longer than OUTBOX["SHUTDOWN_TIMEOUT"] (20 s).
+    # Must be longer than OUTBOX["SHUTDOWN_TIMEOUT"] (20 s).
     stop_grace_period: 45s
     depends_on:
       topology: { condition: service_completed_successfully }

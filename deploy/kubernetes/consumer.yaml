@@ -14,7 +14,7 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9300"
     spec:
-      # The message at work is finished first: longer than your slowest handler.
+      # A consumer finishes its current message before it stops. Allow more time than your slowest handler needs.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       securityContext:
@@ -47,7 +47,7 @@ spec:
             exec: { command: [test, -f, /run/outbox/alive] }
             periodSeconds: 2
             failureThreshold: 60
-          # The file is touched between two messages: allow for your slowest handler.
+          # The consumer touches the file between messages. Allow more time than your slowest handler needs.
           livenessProbe:
             exec: { command: [sh, -c, 'test -n "$(find /run/outbox/alive -mmin -3)"'] }
             periodSeconds: 30

@@ -1,4 +1,4 @@
-# Relays by what is due, consumers by what waits in their queue.
+# Scale relays by the number of messages that are due, and consumers by the length of their queue.
 # https://keda.sh/docs/latest/reference/scaledobject-spec/
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
@@ -7,13 +7,16 @@ metadata:
 spec:
   scaleTargetRef:
     name: outbox-relay
-  # Never none: the relays are what publishes, and what shows the metric.
+  # Keep at least one relay, because the relays export the metric that this trigger reads.
   minReplicaCount: 1
-  # Order within an aggregate is kept by one claim at a time: a few relays keep a broker busy.
+  # Relays take turns to claim ordered messages, so more than a few rarely help.
   maxReplicaCount: 4
   pollingInterval: 15
-  # A backlog that is gone in a minute was no reason to have started anybody.
-  cooldownPeriod: 300
+  advanced:
+    horizontalPodAutoscalerConfig:
+      behavior:
+        # Keep the extra replicas for five minutes after the backlog is gone, because it may come back.
+        scaleDown: { stabilizationWindowSeconds: 300 }
   triggers:
     - type: prometheus
       metadata:
@@ -32,7 +35,11 @@ spec:
   minReplicaCount: 1
   maxReplicaCount: 10
   pollingInterval: 15
-  cooldownPeriod: 300
+  advanced:
+    horizontalPodAutoscalerConfig:
+      behavior:
+        # Keep the extra replicas for five minutes after the backlog is gone, because it may come back.
+        scaleDown: { stabilizationWindowSeconds: 300 }
   triggers:
     - type: rabbitmq
       metadata:

@@ -4,8 +4,8 @@ metadata:
   name: outbox-relay
   labels: { app.kubernetes.io/name: outbox-relay }
 spec:
-  # Relays work side by side: two, so that one is there while the other is replaced. With KEDA
-  # (keda.yaml) leave this line out.
+  # Run two relays, so that one keeps publishing while the other is replaced. If you use KEDA
+  # (keda.yaml), remove this line.
   replicas: 2
   selector:
     matchLabels: { app.kubernetes.io/name: outbox-relay }
@@ -16,8 +16,8 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9300"
     spec:
-      # Longer than OUTBOX["SHUTDOWN_TIMEOUT"] (20 s): after SIGTERM outstanding confirms are awaited and
-      # the rest is handed back. Killed earlier, it leaves rows that wait for the end of their lease.
+      # Must be longer than OUTBOX["SHUTDOWN_TIMEOUT"] (20 s). After SIGTERM, the relay waits for outstanding
+      # confirms and releases its other messages. If it is killed earlier, they wait until their lease expires.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       securityContext:
@@ -50,14 +50,14 @@ spec:
             exec: { command: [test, -f, /run/outbox/alive] }
             periodSeconds: 2
             failureThreshold: 60
-          # Its loop goes round, also while the broker or the database is away: a restart would bring
-          # neither back. One turn may take as long as OUTBOX["LEASE"] (60 s).
+          # The relay touches the file even while the broker or the database is down, because a restart would
+          # not help then. One loop iteration may take as long as OUTBOX["LEASE"] (60 s).
           livenessProbe:
             exec: { command: [sh, -c, 'test -n "$(find /run/outbox/alive -mmin -3)"'] }
             periodSeconds: 30
             failureThreshold: 2
-          # It reaches the database and every broker. Nothing is routed to it: this holds up a rollout
-          # whose settings are wrong, and shows on a dashboard.
+          # The relay is ready when it can reach the database and every broker. It receives no traffic, but
+          # this probe stops a rollout whose settings are wrong.
           readinessProbe:
             exec: { command: [test, -f, /run/outbox/ready] }
             periodSeconds: 5

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,9 @@ from tests.support.services import do_without
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 UNITS = sorted((DEPLOY / "systemd").iterdir())
-MANIFESTS = [DEPLOY / "kubernetes" / f"{name}.yaml" for name in ("relay", "consumer", "prune")]
+MANIFESTS = [
+    DEPLOY / "kubernetes" / f"{name}.yaml" for name in ("relay", "consumer", "prune", "migrate")
+]
 KEDA = DEPLOY / "kubernetes" / "keda.yaml"
 COMPOSE = DEPLOY / "compose.yaml"
 SETTINGS = OutboxSettings()
@@ -60,7 +63,7 @@ def container(manifest: str) -> Any:
 def commands() -> Iterator[tuple[str, list[str]]]:
     """Every command of ours in the files, as (file, words)."""
     for unit in UNITS:
-        for line in re.findall(r"^ExecStart=\S+ manage\.py (.+)$", unit.read_text(), re.M):
+        for line in re.findall(r"^ExecStart=.+ manage\.py (.+?)'?$", unit.read_text(), re.M):
             yield unit.name, re.sub(r"%[iI]", "1", line).split()
     for name, service in documents(COMPOSE)[0]["services"].items():
         if "command" in service:
@@ -70,6 +73,10 @@ def commands() -> Iterator[tuple[str, list[str]]]:
     (job,) = documents(DEPLOY / "kubernetes" / "prune.yaml")
     pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     yield "prune.yaml", pod["containers"][0]["args"]
+    (job,) = documents(DEPLOY / "kubernetes" / "migrate.yaml")
+    pod = job["spec"]["template"]["spec"]
+    for each in (*pod["initContainers"], *pod["containers"]):
+        yield "migrate.yaml", each["args"]
 
 
 def directive(unit: str, name: str) -> str:
@@ -99,17 +106,22 @@ def test_hadolint_finds_nothing_in_the_dockerfile() -> None:
     run(tool("hadolint"), str(DEPLOY / "Dockerfile"))
 
 
-def test_what_the_dockerfile_copies_is_there_and_not_ignored() -> None:
-    ignored = (DEPLOY / "Dockerfile.dockerignore").read_text().splitlines()
+def test_the_dockerfile_needs_only_a_projects_requirements_and_leaves_out_its_keys() -> None:
     text = (DEPLOY / "Dockerfile").read_text()
-    copied = [
-        name
-        for line in re.findall(r"^COPY (?!--from)(.+)$", text, re.M)
-        for name in line.split()[:-1]
-    ]
-    assert "manage.py" in copied
-    assert [name for name in copied if not (ROOT / name).exists()] == []
-    assert [name for name in copied if f"!{name}" not in ignored] == []
+    assert re.findall(r"^COPY (?!--from)(\S+)", text, re.M) == ["requirements.txt", "."]
+    ignored = (DEPLOY / "Dockerfile.dockerignore").read_text().splitlines()
+    assert {"**/.env", "**/*.keys"} <= set(ignored)
+
+
+@pytest.mark.parametrize("instance", ["order-mails", "order-mails:1", "order-mails:12"])
+def test_several_consumer_units_can_share_a_queue(instance: str) -> None:
+    unit = "outbox-consume@.service"
+    # %I would turn the hyphen into a slash.
+    assert directive(unit, "Environment") == "INSTANCE=%i"
+    line = directive(unit, "ExecStart").replace("$$", "$").replace("%%", "%")
+    line = line.replace("/srv/app/.venv/bin/python", "echo")
+    said = run("env", f"INSTANCE={instance}", *shlex.split(line))
+    assert said.split() == ["manage.py", "outbox_consume", "--queue", "order-mails"]
 
 
 def test_the_compose_file_follows_the_specification() -> None:
@@ -139,6 +151,8 @@ def test_keda_scales_deployments_that_are_here_and_is_told_text() -> None:
         spec = document["spec"]
         assert spec["scaleTargetRef"]["name"] in deployments
         assert 1 <= spec["minReplicaCount"] <= spec["maxReplicaCount"]
+        # It applies only to scaling down to zero replicas.
+        assert "cooldownPeriod" not in spec
         for trigger in spec["triggers"]:
             metadata = trigger["metadata"]
             assert required[trigger["type"]] <= set(metadata)
