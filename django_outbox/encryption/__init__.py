@@ -17,7 +17,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_outbox.encryption.blind_index import BlindIndexField
     from django_outbox.encryption.conf import keyring, reload_keyrings
-    from django_outbox.encryption.field_types import (
+    from django_outbox.encryption.field_types import EncryptedJSONField
+    from django_outbox.encryption.keyrings import parse_keyring
+    from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
+    from django_outbox.encryption.typed_fields import (
         EncryptedBinaryField,
         EncryptedBooleanField,
         EncryptedCharField,
@@ -26,11 +29,8 @@ if TYPE_CHECKING:
         EncryptedDecimalField,
         EncryptedEmailField,
         EncryptedIntegerField,
-        EncryptedJSONField,
         EncryptedTextField,
     )
-    from django_outbox.encryption.keyrings import parse_keyring
-    from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
 
 #: The modules of what is not in ``field_types``.
 _HOMES = {

@@ -1,7 +1,7 @@
 """The encryption app's uses of private APIs, and the means by which it extends other libraries.
 
 Each function here depends on something that its library does not promise to keep.
-``tests/unit/encryption/test_compat.py`` has a canary test for each, and for the attributes of
+``tests/integration/encryption/test_compat.py`` has a canary test for each, and for the attributes of
 ``Query`` that ``queries.py`` reads. docs/decisions/encryption-hooks.md explains why no public API
 is enough.
 """

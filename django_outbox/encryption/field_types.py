@@ -24,6 +24,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.fields import EncryptedField
+from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.overwrites import has_mask
 
 
@@ -296,7 +297,7 @@ class EncryptedBinaryField(EncryptedField):
         """Text in base64, as serialisers write it, is turned into bytes."""
         __traceback_hide__ = True
         value = super().to_python(value)
-        if not isinstance(value, str) or has_mask(value):
+        if not isinstance(value, str) or (value == MASK and has_mask(value)):
             return value
         try:
             return b64decode(value.encode("ascii"), validate=True)

@@ -222,9 +222,8 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         self._forget_tag(model_instance)
         value = super().pre_save(model_instance, add)
-        if not add:
-            overwrites.refuse_derived(self, model_instance)
-        elif overwrites.has_mask(value):
+        overwrites.refuse_derived(self, model_instance)
+        if add and overwrites.has_mask(value):
             value = model_instance.__dict__[self.attname] = overwrites.replacing(None, value)
         if (
             value is None
@@ -395,9 +394,10 @@ class EncryptedField(models.Field):
             is_foreign = self._foreign_format(value) and allows_plaintext(self.seal_context)
             if is_foreign or crypto.is_well_formed(value):
                 return StoredValue(value, self.seal_context)
-        if overwrites.has_mask(value) and value == MASK:
-            # A serialised row, such as a version of django-reversion, can be loaded but not saved.
-            return value
+        if overwrites.has_mask(value):
+            # A serialised row, such as a version of django-reversion, has the mask alone in place of
+            # an unreadable value. Such a row can be loaded, but not saved.
+            return value if value == MASK else super().to_python(SavedMask(value))
         return super().to_python(value)
 
     def clean(self, value: Any, model_instance: Any) -> Any:

@@ -46,7 +46,7 @@ def _filter(original: Any, ordering_filter: Any, qs: Any, value: Any) -> Any:
         value = [
             term
             for term in value
-            if term in EMPTY_VALUES
-            or not orders_by_encrypted(qs, ordering_filter.get_ordering_value(term))
+            if term not in EMPTY_VALUES
+            and not orders_by_encrypted(qs, ordering_filter.get_ordering_value(term))
         ]
     return original(ordering_filter, qs, value)

@@ -14,12 +14,10 @@ value, and may save what it makes of that: ``f"{row.notes}; called"``, ``(row.vi
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 from django.core.exceptions import ValidationError
-from django.db.models import Model, QuerySet, Value
-from django.db.models.lookups import Exact
+from django.db.models import Model, QuerySet
 from django.db.models.query_utils import DeferredAttribute
 from django.utils.translation import gettext_lazy as _
 
@@ -35,9 +33,10 @@ from django_outbox.encryption.masking import (
 )
 from django_outbox.encryption.queries import label_of, stored_text
 
+_UNREADABLE = object()
 _DERIVED = _(
-    "%(field)s could not be read, and its new value may have been computed from the mask of a value"
-    " that could not be read. Restore the key and load the row again. To discard the stored value,"
+    "%(field)s could not be read, and its new value may have been computed from the placeholder."
+    " Restore the key and load the row again. To discard the stored value,"
     " assign the new value without reading the old one, or use QuerySet.update()."
 )
 
@@ -79,7 +78,8 @@ class EncryptedAttribute(DeferredAttribute):
             if not (
                 replaced is None
                 or isinstance(value, StoredValue)
-                or _decrypts_to(field, replaced, value)
+                # The key is back and this is the stored value, as after refresh_from_db().
+                or _value_of(field, replaced.raw) == value
             ):
                 data[_marker(field)] = replaced
         data[field.attname] = value
@@ -95,12 +95,12 @@ def _marker(field: Any) -> str:
     return f"_unreadable_{field.attname}"
 
 
-def _decrypts_to(field: Any, unreadable: Undecryptable, value: Any) -> bool:
-    """Return whether the key is back and this is the stored value, as after ``refresh_from_db()``."""
+def _value_of(field: Any, raw: str) -> Any:
     __traceback_hide__ = True
-    with suppress(EncryptionError, ValueError):
-        return bool(field.from_plaintext(field.decrypt(unreadable.raw, keyring())) == value)
-    return False
+    try:
+        return field.from_plaintext(field.decrypt(raw, keyring()))
+    except (EncryptionError, ValueError):
+        return _UNREADABLE
 
 
 def confirm_replacement(field: Any, instance: Model) -> None:
@@ -116,8 +116,11 @@ def refuse_derived(field: Any, instance: Model) -> None:
         return
     pk = getattr(instance, field.model._meta.pk.attname)
     row = field.model._base_manager.db_manager(instance._state.db).filter(pk=pk)
-    # If the column has been written since, the instance may simply have been refreshed.
-    if row.filter(Exact(stored_text(field), Value(replaced.raw))).exists():
+    current = row.values_list(stored_text(field), flat=True).first()
+    # If a readable value has been written since, the instance may simply have been refreshed.
+    if current is not None and (
+        current == replaced.raw or _value_of(field, current) is _UNREADABLE
+    ):
         raise ValidationError(_DERIVED, code="masked", params={"field": label_of(field)})
 
 

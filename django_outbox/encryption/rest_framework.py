@@ -78,11 +78,13 @@ def _is_unreadable(field: Any) -> bool:
 
 def _encrypted_source(field: Any) -> Any:
     """Return the encrypted model field that the serializer field writes, or None."""
-    model = _instance_of(field.parent) or getattr(
-        getattr(field.parent, "Meta", None), "model", None
-    )
+    instance = _instance_of(field.parent)
+    declared = getattr(getattr(field.parent, "Meta", None), "model", None)
+    model = declared if instance is None else type(instance)
+    if not (isinstance(model, type) and issubclass(model, Model)):
+        return None
     try:
-        source = None if model is None else model._meta.get_field(field.source)
+        source = model._meta.get_field(field.source)
     except FieldDoesNotExist:
         return None
     return source if hasattr(source, "is_encrypted") else None

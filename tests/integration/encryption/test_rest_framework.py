@@ -15,6 +15,7 @@ from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import entry, stored
 
 pytest.importorskip("rest_framework")
+from rest_framework import serializers
 from rest_framework.renderers import JSONRenderer
 from rest_framework.serializers import ModelSerializer
 
@@ -121,3 +122,46 @@ def test_a_serialiser_field_of_the_projects_own_is_kept():
             fields = ["name", "notes"]
 
     assert type(NameSerializer().fields["name"]).__name__ == "CharField"
+
+
+class DeclaredSerializer(ModelSerializer):
+    text = serializers.ChoiceField(["x", "y"])
+    char = serializers.CharField(default="a default")
+    boolean = serializers.BooleanField()
+    integer = serializers.IntegerField()
+    date = serializers.DateField(allow_null=True)
+    decimal = serializers.DecimalField(12, 2)
+    json = serializers.DictField()
+
+    class Meta:
+        model = Everything
+        fields = ["text", "char", "boolean", "integer", "date", "decimal", "json"]
+
+
+def test_declared_fields_show_the_mask_and_refuse_it(unreadable: Everything, rings: Any):
+    shown = DeclaredSerializer(Everything.objects.get()).data
+    assert shown == dict.fromkeys(DeclaredSerializer.Meta.fields, MASK)
+    for keys in ([entry("b")], [entry("b"), entry("a", "retired")]):
+        rings(default=keys, ON_ERROR="sentinel")
+        put = DeclaredSerializer(Everything.objects.get(), data={**shown, "char": f"{MASK}; more"})
+        assert not put.is_valid()
+        codes = {name: errors[0].code for name, errors in put.errors.items()}
+        assert codes == dict.fromkeys(shown, "masked")
+
+
+@pytest.mark.parametrize("data", [{}, QueryDict("other=1")])
+def test_declared_fields_that_are_left_out_keep_unreadable_values(
+    unreadable: Everything, data: Any
+):
+    before = {name: stored(unreadable, name) for name in VALUES}
+    put = DeclaredSerializer(Everything.objects.get(), data=data)
+    assert put.is_valid(), put.errors
+    put.save()
+    assert {name: stored(unreadable, name) for name in VALUES} == before
+
+
+def test_a_serializer_without_a_model_shows_the_mask(unreadable: Everything):
+    class Plain(serializers.Serializer):
+        boolean = serializers.BooleanField()
+
+    assert Plain(Everything.objects.values("boolean"), many=True).data == [{"boolean": MASK}]

@@ -1,0 +1,53 @@
+"""Ciphertext that other libraries really wrote is recognised, and similar plaintext is not."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from pathlib import Path
+
+import pytest
+from cryptography.fernet import Fernet
+
+from django_outbox.encryption.foreign_tokens import foreign_format
+
+VECTORS = json.loads((Path(__file__).parents[2] / "vectors/other_libraries.json").read_text())
+TOKEN = Fernet(Fernet.generate_key()).encrypt(b"value")
+
+
+@pytest.mark.parametrize("library", VECTORS)
+def test_every_stored_value_of_a_library_is_recognised(library):
+    assert VECTORS[library]
+    for vector in VECTORS[library]:
+        if "stored" in vector:
+            texts = [vector["stored"]]
+        else:
+            data = b64decode(vector["stored_base64"])
+            texts = [data.decode("latin-1"), f"\\x{data.hex()}"]
+        assert {foreign_format(text) for text in texts} == {"Fernet"}, vector
+
+
+@pytest.mark.parametrize("text", [str(TOKEN), json.dumps(TOKEN.decode()), f"{TOKEN.decode()}\n"])
+def test_a_token_is_recognised_in_other_spellings(text):
+    assert foreign_format(text) == "Fernet"
+
+
+def test_a_message_of_pgcrypto_is_recognised():
+    assert foreign_format(f"\\xc30d04070302{'5a' * 60}") == "pgcrypto"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "gAAAAA is only text",
+        "g" + "A" * 100,
+        "g" + "A" * 103,
+        f"The token was {TOKEN.decode()}",
+        "\\x00ff",
+        "\x80 Ötügen 🌷",
+        '{"a": "gAAAAA"}',
+    ],
+)
+def test_similar_plaintext_is_not_a_token(text):
+    assert foreign_format(text) is None
