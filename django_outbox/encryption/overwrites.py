@@ -35,9 +35,9 @@ from django_outbox.encryption.queries import label_of, stored_text
 
 _UNREADABLE = object()
 _DERIVED = _(
-    "%(field)s could not be read, and its new value may have been computed from the placeholder."
-    " Restore the key and load the row again. To discard the stored value,"
-    " assign the new value without reading the old one, or use QuerySet.update()."
+    "The new value of %(field)s may have been computed from the mask of a value that could not be read."
+    " Restore the key and load the row again. To discard the stored value, assign the new value"
+    " without reading the old one, or use QuerySet.update()."
 )
 
 
