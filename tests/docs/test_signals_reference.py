@@ -56,8 +56,8 @@ def test_the_reference_lists_every_signal_with_its_arguments() -> None:
 def test_the_causes_in_the_reference_are_those_of_the_code() -> None:
     causes = PAGE.split("## Causes")[1]
     listed = set(re.findall(r"^\| `(\w+)` \|", causes, re.M))
-    in_code = {"rejected", "failed"}  # outcomes that charge an attempt
-    for path in ("rabbitmq/publisher.py", "relay/policy.py"):
+    in_code = {"rejected", "failed", "postponed"}  # outcomes that are their own cause
+    for path in ("rabbitmq/publisher.py", "publishers/local.py", "relay/policy.py"):
         in_code |= set(
             re.findall(r'cause="(\w+)"', (ROOT / "django_outbox" / path).read_text("utf-8"))
         )
