@@ -13,6 +13,7 @@ from django_outbox.operations.dead_letters import count_dead_letters
 from django_outbox.relay.process import Stop
 from tests.support.ports import free_port
 
+CHECK_IDS = ("django_outbox.W075", "django_outbox.W076", "django_outbox.W077")
 NEW_PROTOCOL = {"group.protocol": "consumer", "session.timeout.ms": 6000}
 
 
@@ -35,35 +36,39 @@ def configure(outbox_settings):
 def warnings():
     found = checks.run_checks(tags=["django_outbox"])
     assert "hush" not in str(found)
-    return [each for each in found if each.id.endswith(("W075", "W076", "W077"))]
+    return [each for each in found if each.id in CHECK_IDS]
 
 
 @pytest.mark.parametrize(
     ("config", "check_id", "named"),
     [
-        ({"partitioner": "random"}, "W075", "partitioner"),
-        ({"topic.partitioner": "consistent_random"}, "W075", "topic.partitioner"),
-        ({"auto.offset.reset": "LATEST"}, "W075", "auto.offset.reset"),
-        ({"default.topic.config": {"auto.offset.reset": "end"}}, "W075", "auto.offset.reset"),
-        ({"isolation.level": "read_uncommitted"}, "W075", "isolation.level"),
-        ({"delivery.report.only.error": True}, "W075", "delivery.report.only.error"),
-        ({"max.poll.interval.ms": 50_000}, "W075", "max.poll.interval.ms"),
-        ({"group.id": "mine"}, "W076", "group.id"),
-        ({"enable.auto.offset.store": True}, "W076", "enable.auto.offset.store"),
-        ({"topic.acks": 1}, "W076", "topic.acks"),
-        (NEW_PROTOCOL, "W077", "session.timeout.ms"),
+        ({"partitioner": "random"}, "django_outbox.W075", "partitioner"),
+        ({"topic.partitioner": "consistent_random"}, "django_outbox.W075", "topic.partitioner"),
+        ({"auto.offset.reset": "LATEST"}, "django_outbox.W075", "auto.offset.reset"),
+        (
+            {"default.topic.config": {"auto.offset.reset": "end"}},
+            "django_outbox.W075",
+            "auto.offset.reset",
+        ),
+        ({"isolation.level": "read_uncommitted"}, "django_outbox.W075", "isolation.level"),
+        ({"delivery.report.only.error": True}, "django_outbox.W075", "delivery.report.only.error"),
+        ({"max.poll.interval.ms": 50_000}, "django_outbox.W075", "max.poll.interval.ms"),
+        ({"group.id": "mine"}, "django_outbox.W076", "group.id"),
+        ({"enable.auto.offset.store": True}, "django_outbox.W076", "enable.auto.offset.store"),
+        ({"topic.acks": 1}, "django_outbox.W076", "topic.acks"),
+        (NEW_PROTOCOL, "django_outbox.W077", "session.timeout.ms"),
         (
             {"group.protocol": "Consumer", "heartbeat.interval.ms": 9},
-            "W077",
+            "django_outbox.W077",
             "heartbeat.interval.ms",
         ),
-        ({"fetch.max.bytes": 1000}, "W077", "fetch.max.bytes"),
+        ({"fetch.max.bytes": 1000}, "django_outbox.W077", "fetch.max.bytes"),
     ],
 )
 def test_a_harmful_property_is_named_in_a_warning(configure, config, check_id, named):
     configure(config)
     [found] = warnings()
-    assert (found.id, found.level) == (f"django_outbox.{check_id}", checks.WARNING)
+    assert (found.id, found.level) == (check_id, checks.WARNING)
     assert repr(named) in found.msg
 
 
