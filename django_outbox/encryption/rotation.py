@@ -416,7 +416,7 @@ class FieldSource:
             if not crypto.is_well_formed(raw) or self.field.is_clear(raw, using):
                 continue
             try:
-                open_stored(raw, ring, self.field.seal_context)
+                self.field.decrypt(raw, ring)
             except EncryptionError:
                 yield _kids_in(raw)[0], False
             else:
