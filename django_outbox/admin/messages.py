@@ -34,8 +34,9 @@ from django_outbox.admin.payload import has_personal, masked_html, pretty, revea
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.event_types.sealing import hide_arguments, tags_to_search
+from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.index_tags import tags_to_search
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import (
     MessageState,

@@ -26,7 +26,7 @@ from django_outbox.encryption.exceptions import (
     PlaintextFound,
     UnknownKey,
 )
-from django_outbox.encryption.fingerprints import verify_for_searching, verify_for_writing
+from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import (
     WRAPPER,
     is_wrapper,
@@ -167,22 +167,21 @@ def tag_of(event_type: EventType, payload: Any, using: str) -> str:
     Raises what the index keyring raises where it cannot be used on this database.
     """
     __traceback_hide__ = True
-    value = member_at(payload, event_type.index_by)
-    if value is None or isinstance(value, dict | list):
+    text = indexed_text(event_type, payload)
+    if not text:
         return ""
-    key = verify_for_writing(keyring(INDEX), using)
-    return _tag(key, str(value), event_type.index_normalisers)
+    return tag_under(verify_for_writing(keyring(INDEX), using), text, event_type.index_normalisers)
 
 
-def tags_to_search(value: str, using: str) -> list[str]:
-    """The tags that messages about this value can have: under every active index key."""
+def indexed_text(event_type: EventType, payload: Any) -> str:
+    """Return the value that ``index_by`` names in a plaintext payload, or an empty string if there is none."""
     __traceback_hide__ = True
-    keys = verify_for_searching(keyring(INDEX), using)
-    ways = {each.index_normalisers for each in all_event_types() if each.index_by}
-    return sorted({_tag(key, value, way) for key in keys for way in ways} - {""})
+    value = member_at(payload, event_type.index_by)
+    return "" if value is None or isinstance(value, dict | list) else str(value)
 
 
-def _tag(key: Key, value: str, normalisers: tuple[str, ...]) -> str:
+def tag_under(key: Key, value: str, normalisers: tuple[str, ...]) -> str:
+    """Return the value's tag under this key, or an empty string if the normalisers leave nothing of it."""
     __traceback_hide__ = True
     normalised = normalise(value, normalisers)
     return f"{key.kid}:{blind_tag(key.secret, _CONTEXT, normalised)}" if normalised else ""

@@ -40,6 +40,7 @@ from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types
 from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.models import OutboxMessage, Status, TaskRun
+from django_outbox.operations.index_tags import has_stale_tag
 from django_outbox.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
@@ -56,6 +57,7 @@ class _Row:
     #: None where nothing in it is sealed or has to be.
     payload: Any = field(repr=False)
     index_tag: str
+    status: str
 
 
 class PayloadSource:
@@ -110,12 +112,12 @@ class PayloadSource:
         return Census(dict(kids), dict(index_kids), keyless)
 
     def remaining(self, task: Task) -> int:
-        """Count the messages that may still travel and are not under the primary key."""
-        return sum(not _is_current(row, task) for row in _rows(task.using, _PENDING_OR_DEAD))
+        """Count the messages that may still be sent and are not under the primary key, or have a stale tag."""
+        return sum(not _is_current(row, task) for row in _rows(task.using, _candidates(task)))
 
     def step(self, task: Task, after: Any) -> Step:
         """Re-encrypt the next batch."""
-        batch = _batch(task.using, _PENDING_OR_DEAD, after or 0, task.limit)
+        batch = _batch(task.using, _candidates(task), after or 0, task.limit)
         outdated = [row.pk for row in batch if not _is_current(row, task)]
         changed, raced, failures = 0, 0, list[UnchangedRow]()
         if outdated and task.dry_run:
@@ -207,14 +209,14 @@ def _rows(using: str, which: Q) -> Iterator[_Row]:
 def _batch(using: str, which: Q, after: int, limit: int) -> list[_Row]:
     if not after and not has_table(OutboxMessage, using):
         return []  # This database has only the task results.
-    marked = {each.topic for each in all_event_types() if each.has_personal}
+    marked = {each.topic for each in all_event_types() if each.has_personal or each.index_by}
     # Chosen in the column and not in the WHERE: each batch then is a piece of the primary key's index.
     payload = Case(When(_may_be_sealed("payload") | Q(topic__in=marked), then=F("payload")))
     rows = (
         OutboxMessage.objects.using(using)
         .filter(which, pk__gt=after)
         .order_by("pk")
-        .values_list("pk", "message_id", "topic", "schema_version", payload, "index_tag")
+        .values_list("pk", "message_id", "topic", "schema_version", payload, "index_tag", "status")
     )
     return [_Row(*values) for values in rows[:limit]]
 
@@ -225,7 +227,16 @@ def _may_be_sealed(column: str) -> Q:
     return Q(Contains(Cast(column, TextField()), WRAPPER[1:]))
 
 
+def _candidates(task: Task) -> Q:
+    """Return the condition for the rows that a task inspects. A search finds published messages too."""
+    return _PENDING_OR_DEAD | ~Q(index_tag="") if task.index else _PENDING_OR_DEAD
+
+
 def _is_current(row: _Row, task: Task) -> bool:
+    if task.index and has_stale_tag(row.topic, row.schema_version, row.payload, row.index_tag):
+        return False
+    if row.status not in (Status.PENDING, Status.DEAD):
+        return True
     primary = keyring().primary.kid
     if any(kid != primary for kid in _member_kids(row)):
         return False

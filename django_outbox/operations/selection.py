@@ -17,6 +17,7 @@ from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.index_tags import has_one_of, stored_tags
 from django_outbox.operations.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.states import MessageState
 from django_outbox.routing import matches, pattern_regex
@@ -60,7 +61,7 @@ class Selection:
     message_ids: tuple[UUID, ...] = ()
     correlation_id: str = ""
     index_tags: tuple[str, ...] = field(default=(), repr=False)
-    """Tags of a person's value, from ``event_types.sealing.tags_to_search``; never the value itself."""
+    """Tags of a person's value, from ``index_tags.tags_to_search``; never the value itself."""
     after: int = 0
     """Only rows with a higher id: where a search that ended early goes on, the oldest first."""
     before: int = 0
@@ -207,7 +208,7 @@ class Selection:
         if self.message_ids:
             yield Q(message_id__in=self.message_ids)
         if self.index_tags:
-            yield Q(index_tag__in=self.index_tags)
+            yield has_one_of(self.index_tags)
         for name in ("aggregate_type", "aggregate_id", "correlation_id"):
             if value := getattr(self, name):
                 yield Q(**{name: value})
@@ -228,7 +229,7 @@ class Selection:
             sources = [IndexRows(settled)] if statuses - {Status.PENDING} else []
             return [*sources, self._pending(messages)] if Status.PENDING in statuses else sources
         if self.index_tags:
-            return [IndexRows(messages.filter(index_tag__in=self.index_tags))]
+            return [IndexRows(messages.filter(index_tag__in=stored_tags(self.index_tags)))]
         if Status.PUBLISHED in statuses:
             return []
         return [

@@ -20,11 +20,12 @@ from django_outbox.encryption.keyrings import Key, Keyring
 from django_outbox.encryption.rotation import Task, destroy, reencrypt
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
-from django_outbox.event_types.sealing import tags_to_search
 from django_outbox.exceptions import InvalidIdentifier, InvalidSequence
 from django_outbox.models import OutboxMessage, Status, TaskRun
 from django_outbox.operations import reencryption
+from django_outbox.operations.index_tags import tags_to_search
 from django_outbox.operations.reencryption import PayloadSource
+from django_outbox.operations.selection import Selection
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.event_types.test_sealing import handled, travelled
 from tests.support.isolation import isolation
@@ -83,11 +84,12 @@ def enqueued(tax_id="123 456"):
 
 
 def found(value):
-    return set(
-        OutboxMessage.objects.filter(index_tag__in=tags_to_search(value, "default")).values_list(
-            "pk", flat=True
-        )
-    )
+    selection = Selection(index_tags=tuple(tags_to_search(value, "default")))
+    if not selection.index_tags:
+        return set()
+    listed = set(selection.messages().values_list("pk", flat=True))
+    assert listed == {match.id for batch in selection.search().batches() for match in batch.matches}
+    return listed
 
 
 def rotate(settings):
@@ -302,3 +304,44 @@ def test_an_event_without_the_order_that_its_payload_names_is_refused(database, 
         with pytest.raises(error, match=rf"is missing.* Pass enqueue\(…, {missing}=…\)"):
             enqueue(TOPIC, {"id": 7, "version": 3}, **options)
         assert not OutboxMessage.objects.exists()
+
+
+@pytest.fixture
+def letter():
+    """Enqueue a message of a second event type, which is indexed with other normalisers."""
+    event_type("letter.sent", index_by="/person/tax_id", index_normalisers=["strip"])(
+        type("LetterSent", (), {"schema": PersonRegistered.schema})
+    )
+
+    def send(to):
+        with database_for("default").atomic():
+            return enqueue("letter.sent", {"person": {"tax_id": to}}).pk
+
+    yield send
+    forget_event_type("letter.sent", 1)
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_a_search_lists_nobody_whose_value_is_only_a_part_of_the_text(database, letter):
+    customer, ada, room = enqueued("19 84").pk, letter("ada1984@example.com"), letter("1984")
+    assert found("ada1984@example.com") == {ada}
+    assert found("bob1984") == set()
+    assert found("19-84") == {customer}
+    assert found("1984") == {customer, room}
+
+
+def test_a_number_that_is_stored_with_letters_is_found_with_and_without_them(database):
+    both = {enqueued("DE 123 456").pk, enqueued("123456").pk}
+    assert found("de123456") == found("123456") == both
+    assert found("FR123456") == set()
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_messages_are_indexed_again_after_the_normalisers_have_changed(database):
+    pending, published = enqueued("AB-12").pk, enqueued("AB-12").pk
+    OutboxMessage.objects.filter(pk=published).update(status=Status.PUBLISHED, published_at=Now())
+    event_type(TOPIC, index_by="/person/tax_id", index_normalisers=["casefold"])(PersonRegistered)
+    assert found("ab-12") == set()
+    call_command("outbox_reencrypt", "--index", "django_outbox", stdout=StringIO())
+    assert found("ab-12") == {pending, published}
+    assert PayloadSource().remaining(Task(index=True)) == 0

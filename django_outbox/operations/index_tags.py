@@ -1,0 +1,163 @@
+"""Find a person's messages by their index tags, and notice tags that the event type no longer produces.
+
+A stored tag does not say which normalisers made it, but the row's event type does. A search therefore compares
+each tag only with the messages of the event types whose normalisers produced it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from copy import deepcopy
+from functools import reduce
+from hashlib import sha256
+from operator import or_
+from typing import Any
+
+from django.db.models import Q
+
+from django_outbox.encryption.conf import INDEX, keyring, keyring_if_configured
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.fingerprints import verify_for_searching
+from django_outbox.encryption.jwe import WRAPPER, member_place, open_member
+from django_outbox.encryption.normalisers import casefold, nfkc, pinned
+from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
+from django_outbox.event_types.sealing import indexed_text, sealed_members, tag_under
+from django_outbox.models import OutboxMessage
+
+#: Separates a tag from the id of the normalisers that it is valid for.
+_SCOPE = "~"
+#: How many messages are decrypted to confirm a match, or to check the tags of one event type.
+_SAMPLE = 50
+#: How many entries of the index a check reads to find its samples.
+_SCANNED = 10_000
+
+
+def tags_to_search(text: str, using: str) -> list[str]:
+    """Return the tags of the messages about this value, for ``Selection.index_tags``."""
+    __traceback_hide__ = True
+    keys = verify_for_searching(keyring(INDEX), using)
+    groups = _by_normalisers()
+    scopes_of: dict[str, list[str]] = defaultdict(list)
+    for scope, event_types in groups.items():
+        normalisers = event_types[0].index_normalisers
+        tags = {tag_under(key, text, normalisers) for key in keys} - {""}
+        # Without its letters, "ada1984@example.com" would be the customer number 1984.
+        loses_letters = "digits@1" in map(pinned, normalisers) and _letters(text)
+        if not loses_letters or _is_stored_with_letters(text, tags, event_types, using):
+            for tag in tags:
+                scopes_of[tag].append(scope)
+    found = []
+    for tag, scopes in sorted(scopes_of.items()):
+        # If all normalisers agree, the tag also finds messages whose event type has been removed.
+        found += [tag] if len(scopes) == len(groups) else [tag + _SCOPE + each for each in scopes]
+    return found
+
+
+def stored_tags(tags: Sequence[str]) -> list[str]:
+    """Return the tags of a search as the column stores them."""
+    return [tag.partition(_SCOPE)[0] for tag in tags]
+
+
+def has_one_of(tags: Sequence[str]) -> Q:
+    """Return the condition for the messages that the tags of a search find."""
+    condition = Q(index_tag__in=stored_tags(tags))
+    if not any(_SCOPE in tag for tag in tags):
+        return condition
+    groups = _by_normalisers()
+    alternatives = [
+        Q(index_tag=tag) & (_is_of(groups.get(scope, ())) if scope else Q())
+        for tag, _, scope in (each.partition(_SCOPE) for each in tags)
+    ]
+    return condition & reduce(or_, alternatives)
+
+
+def has_stale_tag(topic: str, version: int, payload: Any, tag: str) -> bool:
+    """Return whether a search misses this message because ``index_by`` or the normalisers have changed.
+
+    Returns False if that cannot be told, because the event type or a key is missing.
+    """
+    __traceback_hide__ = True
+    event_type = find_event_type(topic, version)
+    if not tag or event_type is None or not event_type.index_by:
+        return False
+    try:
+        key = keyring(INDEX).opening(tag.partition(":")[0])
+        return tag != tag_under(
+            key, _stored_text(event_type, payload), event_type.index_normalisers
+        )
+    except EncryptionError:
+        return False
+
+
+def event_types_with_stale_tags(using: str) -> Iterator[EventType]:
+    """Yield the event types that have a stale tag in a sample of their oldest messages."""
+    __traceback_hide__ = True
+    indexed = [each for each in all_event_types() if each.index_by]
+    if not indexed:
+        return
+    messages = OutboxMessage.objects.using(using)
+    # Along the index of the tags, which is a random order of people.
+    tagged = messages.exclude(index_tag="").order_by("index_tag", "id")
+    ids: dict[tuple[str, int], list[int]] = defaultdict(list)
+    for pk, topic, version in sorted(
+        tagged.values_list("pk", "topic", "schema_version")[:_SCANNED]
+    ):
+        ids[topic, version].append(pk)
+    for each in indexed:
+        sample = messages.filter(pk__in=ids[each.topic, each.version][:_SAMPLE])
+        for payload, tag in sample.values_list("payload", "index_tag"):
+            if has_stale_tag(each.topic, each.version, payload, tag):
+                yield each
+                break
+
+
+def _by_normalisers() -> dict[str, list[EventType]]:
+    """Group the indexed event types by an id of their normalisers."""
+    groups: dict[str, list[EventType]] = defaultdict(list)
+    for each in all_event_types():
+        if each.index_by:
+            names = ",".join(map(pinned, each.index_normalisers))
+            groups[sha256(names.encode()).hexdigest()[:8]].append(each)
+    return groups
+
+
+def _is_of(event_types: Sequence[EventType]) -> Q:
+    conditions = (Q(topic=each.topic, schema_version=each.version) for each in event_types)
+    return reduce(or_, conditions, Q(pk__in=[]))
+
+
+def _letters(text: str) -> str:
+    __traceback_hide__ = True
+    return "".join(filter(str.isalpha, casefold(nfkc(text))))
+
+
+def _is_stored_with_letters(
+    text: str, tags: set[str], event_types: Sequence[EventType], using: str
+) -> bool:
+    """Return whether a message with one of these tags has the text's letters too, like those of "DE 123"."""
+    __traceback_hide__ = True
+    by_key = {(each.topic, each.version): each for each in event_types}
+    rows = OutboxMessage.objects.using(using).filter(_is_of(event_types), index_tag__in=tags)
+    newest = rows.order_by("-id").values_list("topic", "schema_version", "payload")[:_SAMPLE]
+    for topic, version, payload in newest:
+        try:
+            if _letters(_stored_text(by_key[topic, version], payload)) == _letters(text):
+                return True
+        except EncryptionError:
+            continue  # Its key has been destroyed, so it confirms nothing.
+    return False
+
+
+def _stored_text(event_type: EventType, payload: Any) -> str:
+    """Return the indexed value of a stored payload. Raises ``EncryptionError`` if it cannot be decrypted."""
+    __traceback_hide__ = True
+    payload = deepcopy(payload)
+    for member in sealed_members(payload):
+        token = member.value[WRAPPER]
+        if f"{event_type.index_by}/".startswith(f"{member.pointer}/") and (
+            place := member_place(token)
+        ):
+            member.replace(json.loads(open_member(token, keyring=keyring_if_configured(), **place)))
+    return indexed_text(event_type, payload)
