@@ -137,7 +137,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
 
     In an ordered queue it would hold up the ones behind it, so there it does not come again.
     """
-    reason = "topic is taken by no consumer of this queue"
+    reason = f"topic {message.topic!r} is taken by no consumer of this queue"
     if is_ordered:
         return GiveUp(reason)
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)

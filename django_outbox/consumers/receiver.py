@@ -50,6 +50,9 @@ logger = logging.getLogger("django_outbox.consumers")
 #: Seconds that a turn waits for a delivery: also how soon a stop is noticed while idle.
 _TURN: Final = 0.5
 
+#: How many topics without a consumer one receiver warns of.
+MAX_WARNED_TOPICS = 1_000
+
 
 class Stop(Protocol):
     """Says when to stop; relay/process.py has one that signals set."""
@@ -147,7 +150,8 @@ class Receiver(ABC, Generic[D]):
         """By lane."""
         self._where = where
         self._warned: set[str] = set()
-        """What was said once already: which consumers are slow, which topics nobody takes."""
+        """The queues and topics without a consumer that the log has named already."""
+        self._slow_consumers: set[str] = set()
 
     @property
     @abstractmethod
@@ -390,8 +394,8 @@ class Receiver(ABC, Generic[D]):
                 return True
 
     def _warn_if_too_long(self, consumer: Consumer, seconds: float) -> None:
-        if seconds > self.timeout and consumer.name not in self._warned:
-            self._warned.add(consumer.name)
+        if seconds > self.timeout and consumer.name not in self._slow_consumers:
+            self._slow_consumers.add(consumer.name)
             logger.error(
                 "%s took %.1f s in one call. %s",
                 consumer.name,
@@ -415,7 +419,9 @@ class Receiver(ABC, Generic[D]):
             self._carry_out(received, dispose_unknown(message, is_ordered=queue.is_ordered))
 
     def _warn_of_unwanted(self, queue: ConsumedQueue, topic: str) -> None:
-        if (warning := f"{queue.name} {topic}") in self._warned:
+        warning = f"{queue.name} {topic}"
+        # Senders choose the topics, so there may be any number of them.
+        if warning in self._warned or len(self._warned) >= MAX_WARNED_TOPICS:
             return
         self._warned.add(warning)
         option = f"{self._where}['QUEUES'][{queue.name!r}]['WITHOUT_CONSUMER']"

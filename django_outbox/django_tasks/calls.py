@@ -55,7 +55,7 @@ from django_outbox.tenants import (
     scoped_id,
     sharing_tenant,
 )
-from django_outbox.validation import json_text
+from django_outbox.validation import json_text, refuse_oversized
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -72,6 +72,7 @@ def enqueue_task(
     given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
     # The id that enqueue will store, to which encrypted arguments are bound.
     message_id = scoped_id(given_id, sharing_tenant(OutboxMessage))
+    refuse_oversized(topic, [args, kwargs])
     arguments = normalize_json({"args": args, "kwargs": kwargs})
     database = database_for(outbox_alias())
     with nullcontext() if database.is_in_transaction else database.atomic():

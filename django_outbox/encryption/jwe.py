@@ -147,7 +147,11 @@ def _unwrap(
     for candidate in candidates:
         with suppress(InvalidUnwrap):
             return aes_key_unwrap(candidate, wrapped)
-    raise missing
+    try:
+        raise missing
+    finally:
+        # The traceback refers to this frame. With a cycle, the header would stay until a garbage collection.
+        del missing
 
 
 def member_kid(token: str) -> str:

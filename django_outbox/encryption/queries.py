@@ -15,7 +15,7 @@ from itertools import repeat
 from typing import Any
 
 from django.core.exceptions import FieldError
-from django.db.models import Case, Count, F, Field, Model, Subquery, TextField, Value, When
+from django.db.models import Case, Count, F, Field, Subquery, TextField, Value, When
 from django.db.models.expressions import Col, ExpressionWrapper, OrderBy, Ref
 from django.db.models.functions import Cast, Coalesce
 from django.db.models.lookups import Exact, In, IsNull
@@ -68,10 +68,15 @@ def refuse_comparisons(compiler: Any) -> None:
     compiler.outbox_compared = True
 
 
-@lru_cache(maxsize=4096)
-def encrypted_field_at(model: type[Model], name: str) -> Any:
+_cached_field_at = lru_cache(maxsize=4096)(compat.field_at)
+_LONGEST_CACHED_PATH = 255
+
+
+def encrypted_field_at(model: Any, name: str) -> Any:
     """The encrypted field at the end of a path, if there is one."""
-    field = compat.field_at(model, name)
+    # The path may come from a request, as in ?ordering=, and the cache would keep it.
+    field_at = _cached_field_at if len(name) <= _LONGEST_CACHED_PATH else compat.field_at
+    field = field_at(model, name)
     return field if hasattr(field, "is_encrypted") else None
 
 

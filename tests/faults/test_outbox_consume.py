@@ -194,7 +194,7 @@ def test_a_topic_of_the_next_version_is_handled_once_that_is_deployed(database, 
         patient, "--queue", plant.queue, "--consumers", "bench.one"
     )
     plant.publish(new)
-    old_version.wait_for_line("its topic is taken by no consumer of this queue")
+    old_version.wait_for_line(f"its topic {new.topic!r} is taken by no consumer of this queue")
     start(workers, plant)
     assert old_version.stop() == 0
     workers.diary.wait_for("handled", new.id)
@@ -205,7 +205,7 @@ def test_what_no_version_takes_is_dead_lettered_in_the_end(database, plant, work
     start(workers, plant, "--consumers", "bench.one")
     plant.publish(order())
     [(properties, _)] = plant.dead_letters(at_least=1)
-    reason = "topic is taken by no consumer of this queue, attempt 10 of 10"
+    reason = f"topic {order().topic!r} is taken by no consumer of this queue, attempt 10 of 10"
     assert reason_of(properties) == reason
 
 

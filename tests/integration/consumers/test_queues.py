@@ -86,9 +86,24 @@ def test_a_topic_that_no_consumer_wants_is_acknowledged_and_counted_where_the_qu
         assert passed is None
         dead = plant.dead_letters(at_least=3)
         assert {reason_of(properties) for properties, _ in dead} == {
-            "topic is taken by no consumer of this queue, attempt 1 of 1"
+            "topic 'invoice.archived' is taken by no consumer of this queue, attempt 1 of 1"
         }
     plant.remove()
+
+
+def test_only_a_bounded_number_of_unhandled_topics_is_remembered(
+    database, rabbitmq, outbox_settings, caplog, monkeypatch
+):
+    monkeypatch.setattr("django_outbox.consumers.receiver.MAX_WARNED_TOPICS", 2)
+    plant = Plant(rabbitmq, WITHOUT_CONSUMER="acknowledge")
+    outbox_settings(**plant.outbox)
+    for number in range(4):
+        plant.publish(received(topic=f"invoice.kind{number}"))
+    plant.publish(received())
+    with caplog.at_level(logging.WARNING, "django_outbox"):
+        consume(plant, Consumer(name="ledger", patterns=("invoice.issued",), handler=print))
+    plant.remove()
+    assert [getattr(each, "event", "") for each in caplog.records].count("topic_unwanted") == 2
 
 
 def test_what_another_process_takes_from_the_queue_is_not_acknowledged_here(

@@ -17,7 +17,12 @@ from django.utils import timezone
 
 from django_outbox import Message
 from django_outbox.consumers.registry import consumer_named, is_registered, isolated_registry
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, InvalidPayload, NoRoute
+from django_outbox.exceptions import (
+    ImproperlyConfiguredOutbox,
+    InvalidPayload,
+    MessageTooLarge,
+    NoRoute,
+)
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.locmem import LocMemPublisher
 from django_outbox.testing import Outbox
@@ -123,8 +128,9 @@ def test_tasks_need_no_event_type(outbox_settings):
         (float("nan"), InvalidPayload),
         ("\0", InvalidPayload),
         ({1: "one"}, InvalidPayload),
+        ([[[[0] * 1000] * 1000] * 1000] * 1000, MessageTooLarge),
     ],
-    ids=["a date", "bytes", "no number", "NUL", "a key"],
+    ids=["a date", "bytes", "no number", "NUL", "a key", "huge"],
 )
 def test_arguments_that_json_cannot_hold_are_refused_and_the_transaction_goes_on(argument, error):
     with transaction.atomic():
