@@ -29,6 +29,8 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.jwe import WRAPPER, open_member
+from django_outbox.event_types.adapters import EventInstance, plain_payload
+from django_outbox.event_types.registry import event_types_of, latest_version
 from django_outbox.event_types.sealing import masked_payload, sealed_members
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
@@ -38,7 +40,7 @@ from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
 from django_outbox.routing import EVENT_KINDS, Kind
 from django_outbox.signals import consumer_failed
-from django_outbox.validation import json_text
+from django_outbox.validation import check_class, json_text, topic_of_class
 
 #: How much of what was enqueued a failing assertion shows.
 _MESSAGES_SHOWN = 20
@@ -60,9 +62,16 @@ class Outbox:
         return list(self._rows().order_by("id"))
 
     def assert_enqueued(
-        self, topic: str, payload: Any = _ANYTHING, *, count: int | None = None
+        self,
+        topic: str | type[Any] | EventInstance,
+        payload: Any = _ANYTHING,
+        *,
+        count: int | None = None,
     ) -> OutboxMessage:
         """At least one message of this topic was enqueued, or exactly ``count``; returns the last.
+
+        Instead of the topic you can pass the class of an event type, or an instance, which is then the
+        payload too. Only messages of that class's version match.
 
         A ``payload`` may name only the members that matter: objects match when each member named
         is there and matches, everything else must be equal. Dates, Decimals and UUIDs are compared
@@ -75,21 +84,30 @@ class Outbox:
         __tracebackhide__ = True
         if count is not None and count < 1:
             raise ValueError("count is 1 or more. For none at all: assert_nothing_enqueued(topic).")
-        wanted = payload if payload is _ANYTHING else json.loads(json_text(topic, payload))
+        if payload is _ANYTHING and not isinstance(topic, str | type):
+            topic, payload = type(topic), topic
+        topic, versions = _topic_and_versions(topic, payload)
+        wanted = (
+            payload
+            if payload is _ANYTHING
+            else json.loads(json_text(topic, plain_payload(payload)))
+        )
         enqueued = self.messages
         found = [
             message
             for message in enqueued
-            if message.topic == topic
+            if _is_of(message, topic, versions)
             and (wanted is _ANYTHING or _matches(wanted, _opened(message)))
         ]
         if not found or (count is not None and len(found) != count):
             raise AssertionError(_not_enqueued(topic, wanted, count, len(found), enqueued))
         return found[-1]
 
-    def assert_nothing_enqueued(self, topic: str | None = None) -> None:
-        """No message is in the table, or none of this topic."""
+    def assert_nothing_enqueued(self, topic: str | type[Any] | None = None) -> None:
+        """No message is in the table, or none of this topic, or none of the topic of this class."""
         __tracebackhide__ = True
+        if isinstance(topic, type):
+            topic = topic_of_class(topic)
         found = [m for m in self.messages if topic is None or m.topic == topic]
         if found:
             what = "Nothing" if topic is None else f"No {topic!r}"
@@ -343,6 +361,20 @@ class _Recorder(InProcessPublisher):
         return receipts
 
 
+def _topic_and_versions(named: Any, payload: Any) -> tuple[str, set[int]]:
+    """Return the topic that an assertion is about, and the versions if a class restricts them."""
+    is_class = isinstance(named, type)
+    topic = topic_of_class(named) if is_class else named
+    kind = named if is_class else type(payload)
+    versions = {each.version for each in event_types_of(kind) if each.topic == topic}
+    check_class(topic, min(versions, default=1), type(payload))
+    return topic, versions
+
+
+def _is_of(message: OutboxMessage, topic: str, versions: set[int]) -> bool:
+    return message.topic == topic and (not versions or message.schema_version in versions)
+
+
 def _opened(message: OutboxMessage) -> Any:
     """A copy of the payload with its sealed members open."""
     payload = deepcopy(message.payload)
@@ -386,9 +418,16 @@ def _not_enqueued(
 
 
 def _listed(messages: list[OutboxMessage]) -> str:
-    shown = [f"- {m.topic} {m.message_id}\n{_indented(m.payload)}" for m in messages]
+    shown = [
+        f"- {m.topic} {m.message_id}{_version_note(m)}\n{_indented(m.payload)}" for m in messages
+    ]
     more = len(messages) - _MESSAGES_SHOWN
     return "\n".join(shown[:_MESSAGES_SHOWN] + ([f"… and {more} more"] if more > 0 else []))
+
+
+def _version_note(message: OutboxMessage) -> str:
+    is_versioned = (latest_version(message.topic) or message.schema_version) > 1
+    return f" (version {message.schema_version})" if is_versioned else ""
 
 
 def _indented(payload: Any) -> str:

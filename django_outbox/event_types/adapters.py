@@ -108,12 +108,16 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
     raise ValueError(reason)
 
 
-@cache
 def instance_reader(kind: Any) -> Callable[[str], Any]:
     """Return the function that builds an instance from JSON text, with the library that writes it.
 
     Raises ``ValueError`` if the class cannot read what its instances write.
     """
+    return _reader(kind)
+
+
+@cache
+def _reader(kind: Any) -> Callable[[str], Any]:
     if not (_is_pydantic(kind) or _is_msgspec(kind) or dataclasses.is_dataclass(kind)):
         raise ValueError(
             f"{kind.__qualname__} is not a pydantic model, a msgspec Struct or a dataclass, so it has"

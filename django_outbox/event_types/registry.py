@@ -116,7 +116,7 @@ def event_type(
             )
         _registered[topic, version] = made
         _latest[topic] = max(version, _latest.get(topic, 0))
-        event_types_of.cache_clear()
+        _event_types_of.cache_clear()
         return definition
 
     return register
@@ -127,12 +127,16 @@ def find_event_type(topic: str, version: int) -> EventType | None:
     return _registered.get((topic, version))
 
 
-@lru_cache(maxsize=1024)
 def event_types_of(kind: Any) -> tuple[EventType, ...]:
     """Return the event types that a class is registered as, ordered by topic and version.
 
     A class that is not registered counts as its nearest registered base class.
     """
+    return _event_types_of(kind)
+
+
+@lru_cache(maxsize=1024)
+def _event_types_of(kind: Any) -> tuple[EventType, ...]:
     registered = all_event_types()
     for base in kind.__mro__:
         if found := tuple(each for each in registered if each.definition is base):
@@ -153,7 +157,7 @@ def all_event_types() -> list[EventType]:
 def forget_event_type(topic: str, version: int) -> None:
     """Take a registration back: for tests that register types of their own."""
     _registered.pop((topic, version), None)
-    event_types_of.cache_clear()
+    _event_types_of.cache_clear()
     versions = [known for other, known in _registered if other == topic]
     if versions:
         _latest[topic] = max(versions)

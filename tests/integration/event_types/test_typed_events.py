@@ -239,3 +239,18 @@ def test_a_consumer_that_could_not_get_its_instances_is_refused_at_its_declarati
         listening(event_type(OTHER)(model("Outer", [("inner", list[Renamed])])))
     with pytest.raises(ImproperlyConfiguredOutbox, match="Plain"):
         listening(event_type(OTHER, version=2)(type("Plain", (), {"schema": {}})))
+
+
+def test_assertions_take_classes_and_instances(versions):
+    first, second = versions
+    outbox, event = Outbox(), second(amount=FIVE, currency="USD")
+    outbox.assert_nothing_enqueued(second)
+    with transaction.atomic():
+        row = enqueue(event)
+    for arguments in [(event,), (TOPIC, event), (second,), (second, {"currency": "USD"})]:
+        assert outbox.assert_enqueued(*arguments, count=1) == row
+    for other in (first, first(amount=FIVE), second(amount=FIVE, currency="EUR")):
+        with pytest.raises(AssertionError):
+            outbox.assert_enqueued(other)
+    with pytest.raises(AssertionError):
+        outbox.assert_nothing_enqueued(second)
