@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from django.db import connection
 
-__all__ = ["ID", "transaction"]
+__all__ = ["ID", "plain_id", "transaction"]
 
 if TYPE_CHECKING or connection.vendor != "mongodb":
     from django.db import transaction
@@ -20,3 +20,8 @@ else:
     from django_mongodb_backend import transaction  # Django's own rolls nothing back there.
 
     ID = {"type": "string"}
+
+
+def plain_id(pk: object) -> int | str:
+    """Return a primary key as events have it: MongoDB's ObjectId becomes a string."""
+    return pk if isinstance(pk, int) else str(pk)

@@ -1,8 +1,15 @@
-"""What billing tells the world, and what each payload must look like."""
+"""The events that billing sends.
+
+Each dataclass has its own ``schema``, so that the example needs neither pydantic nor msgspec. With one of them
+installed, the schema can be generated from the fields, and consumers can ask for instances too.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from typing import Any, ClassVar
 
 from django_outbox.event_types import event_type
 from example_project.database import ID
@@ -11,16 +18,33 @@ MONEY: dict[str, Any] = {"type": "string", "pattern": r"^-?[0-9]+\.[0-9]{2}$"}
 CURRENCY: dict[str, Any] = {"type": "string", "pattern": "^[A-Z]{3}$"}
 
 
+@dataclass(frozen=True)
+class BilledCustomer:
+    """The customer as an invoice names them."""
+
+    id: int | str
+    name: str
+    tax_id: str | None
+
+
 @event_type(
     "invoice.issued",
     aggregate_id="/invoice_id",
     index_by="/customer/tax_id",
     index_normalisers=["digits"],
 )
+@dataclass(frozen=True)
 class InvoiceIssued:
     """An invoice has got its number and is on its way to the customer."""
 
-    schema = {
+    invoice_id: int | str
+    number: str
+    issued_on: date
+    total: Decimal
+    currency: str
+    customer: BilledCustomer
+
+    schema: ClassVar[dict[str, Any]] = {
         "type": "object",
         "properties": {
             "invoice_id": ID,
@@ -45,10 +69,16 @@ class InvoiceIssued:
 
 
 @event_type("invoice.paid", aggregate_id="/invoice_id")
+@dataclass(frozen=True)
 class InvoicePaid:
     """The customer has paid the invoice in full."""
 
-    schema = {
+    invoice_id: int | str
+    number: str
+    total: Decimal
+    currency: str
+
+    schema: ClassVar[dict[str, Any]] = {
         "type": "object",
         "properties": {
             "invoice_id": ID,

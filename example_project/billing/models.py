@@ -5,7 +5,6 @@ from __future__ import annotations
 from decimal import Decimal
 
 from django.db import models
-from django.db.models import F, Sum
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, EncryptedEmailField
@@ -49,8 +48,8 @@ class Invoice(models.Model):
 
     def sum_of_lines(self) -> Decimal:
         """What the lines add up to."""
-        amount = Sum(F("quantity") * F("unit_price"), default=Decimal(0))
-        total: Decimal = self.lines.aggregate(total=amount)["total"]
+        # Not aggregate(), which MongoDB's backend cannot run inside a transaction.
+        total = sum((line.quantity * line.unit_price for line in self.lines.all()), Decimal(0))
         return total.quantize(Decimal("0.01"))
 
 

@@ -7,8 +7,9 @@ from decimal import Decimal
 from django.utils import timezone
 
 from django_outbox import enqueue
+from example_project.billing.events import BilledCustomer, InvoiceIssued, InvoicePaid
 from example_project.billing.models import Customer, Invoice, InvoiceLine
-from example_project.database import transaction
+from example_project.database import plain_id, transaction
 
 
 class WrongState(Exception):
@@ -38,23 +39,16 @@ def issue_invoice(invoice_id: int) -> Invoice:
     invoice.number = f"{invoice.issued_on.year}-{str(invoice.pk)[-15:]:0>6}"  # 2026-000017
     invoice.total = invoice.sum_of_lines()
     _save(invoice)
-    enqueue(
-        "invoice.issued",
-        {
-            "invoice_id": invoice.pk,
-            "number": invoice.number,
-            "issued_on": invoice.issued_on,
-            "total": invoice.total,
-            "currency": invoice.currency,
-            "customer": {
-                "id": invoice.customer_id,
-                "name": invoice.customer.name,
-                "tax_id": invoice.customer.tax_id,
-            },
-        },
-        aggregate=invoice,
-        sequence=invoice.version,
+    customer = invoice.customer
+    event = InvoiceIssued(
+        invoice_id=plain_id(invoice.pk),
+        number=invoice.number,
+        issued_on=invoice.issued_on,
+        total=invoice.total,
+        currency=invoice.currency,
+        customer=BilledCustomer(plain_id(customer.pk), customer.name, customer.tax_id),
     )
+    enqueue(event, aggregate=invoice, sequence=invoice.version)
     return invoice
 
 
@@ -64,17 +58,13 @@ def record_payment(invoice_id: int) -> Invoice:
     invoice = _locked(invoice_id, Invoice.State.ISSUED)
     invoice.state = Invoice.State.PAID
     _save(invoice)
-    enqueue(
-        "invoice.paid",
-        {
-            "invoice_id": invoice.pk,
-            "number": invoice.number,
-            "total": invoice.total,
-            "currency": invoice.currency,
-        },
-        aggregate=invoice,
-        sequence=invoice.version,
+    event = InvoicePaid(
+        invoice_id=plain_id(invoice.pk),
+        number=invoice.number,
+        total=invoice.total,
+        currency=invoice.currency,
     )
+    enqueue(event, aggregate=invoice, sequence=invoice.version)
     return invoice
 
 

@@ -12,6 +12,7 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_outbox.testing import OutboxTestMixin
+from example_project.billing.events import InvoiceIssued
 from example_project.billing.models import Customer, Invoice
 from example_project.billing.services import (
     WrongState,
@@ -37,7 +38,7 @@ class InvoiceTests(OutboxTestMixin, TestCase):
         invoice = issue_invoice(self.draft.pk)
         self.assertEqual((invoice.state, invoice.total), ("issued", Decimal("120.00")))
         message = self.outbox.assert_enqueued(
-            "invoice.issued", {"number": invoice.number, "total": "120.00"}, count=1
+            InvoiceIssued, {"number": invoice.number, "total": "120.00"}, count=1
         )
         self.assertEqual(message.aggregate_id, str(invoice.pk))
         self.assertEqual(message.sequence, 1)
@@ -51,7 +52,7 @@ class InvoiceTests(OutboxTestMixin, TestCase):
         issue_invoice(self.draft.pk)
         with self.assertRaises(WrongState):
             issue_invoice(self.draft.pk)
-        self.outbox.assert_enqueued("invoice.issued", count=1)
+        self.outbox.assert_enqueued(InvoiceIssued, count=1)
 
     def test_a_rollback_takes_the_event_along(self) -> None:
         with self.assertRaises(ZeroDivisionError), transaction.atomic():
@@ -76,4 +77,4 @@ class InvoiceTests(OutboxTestMixin, TestCase):
         chosen = {"action": "issue", "_selected_action": [self.draft.pk]}
         response = self.client.post(reverse("admin:billing_invoice_changelist"), chosen)
         self.assertEqual(response.status_code, 302)
-        self.outbox.assert_enqueued("invoice.issued", count=1)
+        self.outbox.assert_enqueued(InvoiceIssued, count=1)

@@ -1,0 +1,35 @@
+"""The pages about enqueueing and event types, followed in a new project."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.pages import DOCS, Reader
+
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
+
+PROJECT = """
+```console
+$ python -m django startproject shop .
+$ python manage.py startapp billing
+$ python manage.py startapp ledger
+```
+```{code-block} python
+:caption: shop/settings.py (at the end)
+
+INSTALLED_APPS += ["django_outbox", "billing", "ledger"]
+```
+```console
+$ python manage.py migrate
+```
+"""
+
+
+@pytest.mark.parametrize("page", ["howto/enqueue.md", "howto/event-types.md"])
+def test_the_examples_work_as_they_are_written(page: str, tmp_path: Path) -> None:
+    reader = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"})
+    reader.do(PROJECT)
+    done = reader.do((DOCS / page).read_text(encoding="utf-8"))
+    assert [block.language for block in done].count("pycon") >= 3
