@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from django.db.models import Sum
 from django.tasks import task
 
 from example_project.billing.models import Invoice
@@ -12,4 +11,5 @@ from example_project.billing.models import Invoice
 def sum_up(customer_id: int | str) -> str:
     """What a customer owes: nobody waits for it at a page, who asks for the result has it."""
     issued = Invoice.objects.filter(customer__pk=customer_id, state=Invoice.State.ISSUED)
-    return str(issued.aggregate(total=Sum("total", default=0))["total"])
+    # Not aggregate(), which MongoDB's backend cannot run inside a transaction.
+    return str(sum(invoice.total or 0 for invoice in issued.only("total")))
