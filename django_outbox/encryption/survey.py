@@ -119,7 +119,7 @@ def survey(
 
 def tables_of(source: Source, alias: str) -> set[tuple[str, ...]]:
     """Return the identities of the source's tables, as the active tenant sees them in this database."""
-    models = [model for model, _ in _columns(source)]
+    models: list[type[Model] | None] = [model for model, _ in _columns(source)]
     return {locations.table_identity(model, alias) for model in models or [None]}
 
 

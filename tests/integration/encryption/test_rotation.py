@@ -321,7 +321,7 @@ def test_values_are_counted_wherever_the_model_has_them(settings: Any):
             set_up(OPTIONS={"options": "-c role=pg_monitor"}),
             pytest.raises(ProgrammingError, match="permission denied"),
         ):
-            list(elsewhere().databases())
+            [elsewhere().census(alias) for alias in elsewhere().databases()]
 
 
 class NoMigrations:
