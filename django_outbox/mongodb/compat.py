@@ -32,7 +32,7 @@ class Method(Enum):
     # documents.py: the options of our collections, and ``flush``.
     GET_COLLECTION = DatabaseWrapper, "get_collection", ("name", "kwargs")
     MIGRATABLE_MODELS = DatabaseIntrospection, "get_migratable_models", ()
-    # tags.py: blind indexes.
+    # tags.py: blind indexes. documents.py also wraps INSERT, for its errors.
     EXECUTE_INSERT = SQLInsertCompiler, "execute_sql", ("returning_fields",)
     INSERT = SQLInsertCompiler, "insert", ("docs", "returning_fields")
     UPDATE = SQLUpdateCompiler, "update", ("criteria", "pipeline")
@@ -42,13 +42,18 @@ class Method(Enum):
 
 #: The backend's own implementation of each method that has been wrapped.
 originals: dict[Method, Callable[..., Any]] = {}
+_installed: set[tuple[Method, Callable[..., Any]]] = set()
 
 
 def wrap(method: Method, wrapper: Callable[..., Any]) -> None:
-    """Replace the method with ``wrapper(self, original, *args, **kwargs)``. Wrapping it again has no further effect."""
+    """Replace the method with ``wrapper(self, wrapped, *args, **kwargs)``. Each wrapper is installed only once."""
+    if (method, wrapper) in _installed:
+        return
+    _installed.add((method, wrapper))
     owner, name, _parameters = method.value
-    original = originals.setdefault(method, getattr(owner, name))
-    setattr(owner, name, partialmethod(wrapper, original))
+    wrapped = getattr(owner, name)
+    originals.setdefault(method, wrapped)
+    setattr(owner, name, partialmethod(wrapper, wrapped))
 
 
 # Sessions.
@@ -97,6 +102,11 @@ def expression_of(model: type[Model], expression: Any, connection: Any) -> Any:
     query = Query(model, alias_cols=False)
     resolved = expression.resolve_expression(query, allow_joins=False)
     return resolved.as_mql(query.get_compiler(connection=connection), connection, as_expr=True)
+
+
+def inserted_table(compiler: Any) -> str:
+    """Return the name of the collection that an insert compiler writes to."""
+    return str(compiler.query.model._meta.db_table)
 
 
 def inserted_fields(compiler: Any) -> list[Any]:

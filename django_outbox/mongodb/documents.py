@@ -7,6 +7,7 @@ as ids, nor defaults, nor the time of its own clock to an INSERT.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import nullcontext
 from datetime import datetime
 from functools import cache
 from typing import Any, NamedTuple
@@ -32,9 +33,10 @@ STATE = "django_outbox_state"
 
 
 def install() -> None:
-    """Wrap the methods with which the backend finds collections."""
+    """Wrap the methods with which the backend finds collections and inserts into them."""
     compat.wrap(compat.Method.GET_COLLECTION, _get_collection)
     compat.wrap(compat.Method.MIGRATABLE_MODELS, _models_with_collections)
+    compat.wrap(compat.Method.INSERT, _insert)
 
 
 def _get_collection(connection: Any, get: Callable[..., Any], name: str, **options: Any) -> Any:
@@ -46,6 +48,14 @@ def _get_collection(connection: Any, get: Callable[..., Any], name: str, **optio
         options.setdefault("read_preference", ReadPreference.PRIMARY)
         options.setdefault("write_concern", durable_write_concern(connection))
     return get(connection, name, **options)
+
+
+def _insert(compiler: Any, insert: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Raise Django's errors for our collections. The backend lets pymongo's through if a failover interrupts."""
+    __traceback_hide__ = True
+    is_ours = compat.inserted_table(compiler) in _collection_names()
+    with database_errors() if is_ours else nullcontext():
+        return insert(compiler, *args, **kwargs)
 
 
 @cache

@@ -237,6 +237,8 @@ def test_the_backend_calls_the_wrapped_methods(database, mongo, monkeypatch):
 
     topic = ProcessedMessage._meta.get_field("topic")
     inserting, updating = called[mongo.Method.INSERT], called[mongo.Method.UPDATE]
+    table = ProcessedMessage._meta.db_table
+    assert mongo.inserted_table(inserting) == table, changed("InsertQuery.model", "mongodb")
     assert topic in mongo.inserted_fields(inserting), changed("InsertQuery.fields", "mongodb")
     assert mongo.updated_fields(updating) == [topic], changed("UpdateQuery.values", "mongodb")
 

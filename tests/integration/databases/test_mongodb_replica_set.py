@@ -20,8 +20,10 @@ from django_outbox.operations.prune import prune
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.stats import collect_stats
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import Stop
 from tests.support.mongodb import failing, with_options
 from tests.support.rows import LIMITS
+from tests.support.threads import Worker, wait_until
 
 pytestmark = pytest.mark.parametrize("database", ["mongodb"], indirect=True)
 
@@ -40,6 +42,13 @@ def issue(**options):
 
     with transaction.atomic():
         return enqueue("invoice.issued", {}, **options)
+
+
+@pytest.fixture
+def quick_discovery(database):
+    """After a primary has stepped down, pymongo would wait up to ten seconds before it looks for the next."""
+    with with_options(heartbeatFrequencyMS=500):
+        yield
 
 
 @pytest.fixture
@@ -136,14 +145,14 @@ def test_a_commit_with_an_unknown_result_is_repeated_and_the_handler_is_not(data
 
 
 @pytest.mark.parametrize("error", [TIMED_OUT, STEPPED_DOWN], ids=["timed out", "stepped down"])
-def test_a_commit_whose_result_stays_unknown_is_an_outage(database, error):
+def test_a_commit_whose_result_stays_unknown_is_an_outage(database, quick_discovery, error):
     issue()
     with failing("commitTransaction", writeConcernError=error):
         with pytest.raises(DatabaseError) as claiming:
             database.claim(LIMITS, "host:1")
         with pytest.raises(DatabaseError) as consuming:
             process_once("ledger", message(), lambda _: None)
-        assert collect_stats().counts["in_flight"].number == 1
+        assert collect_stats().counts["published"].number == 0  # Statistics need no commit.
     assert is_disconnect(claiming.value)
     assert failure_of(consuming.value, "default").failure is Failure.UNAVAILABLE
     assert not database.is_in_transaction
@@ -153,6 +162,30 @@ def test_a_write_that_too_few_members_confirm_is_an_outage(database):
     with failing("update", writeConcernError=TIMED_OUT), pytest.raises(DatabaseError) as raised:
         OutboxMessage.objects.update(attempts=0)
     assert is_disconnect(raised.value)
+
+
+@pytest.mark.parametrize("command", ["insert", "commitTransaction"])
+def test_a_relay_outlasts_a_failover(quick_discovery, caplog, command):
+    """The insert is the relay's first heartbeat."""
+    issue()
+    stop = Stop()
+    caplog.set_level("DEBUG", "django_outbox")
+
+    def has_noticed():
+        events = {getattr(record, "event", "") for record in caplog.records}
+        return events & {"presence_unsaid", "database_away"} or not relay.is_at_work
+
+    try:
+        with failing(command, writeConcernError=STEPPED_DOWN):
+            relay = Worker(Relay().run, stop)
+            wait_until(has_noticed, "the relay has noticed")
+        row = OutboxMessage.objects.filter(pk=issue().pk)
+        wait_until(lambda: row.published().exists() or not relay.is_at_work, "it is published")
+    finally:
+        stop.set()
+    relay.result()
+    stop.close()
+    assert row.published().exists()
 
 
 def test_a_callback_that_raises_does_not_repeat_the_commit(commands, database):
