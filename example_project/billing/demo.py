@@ -157,8 +157,10 @@ def _short(of: OutboxMessage | ProcessedMessage | Receipt) -> str:
 
 
 def _counts() -> str:
-    issued = Invoice.objects.exclude(state=Invoice.State.DRAFT).count()
-    return f"invoices issued: {issued}, messages in the outbox: {OutboxMessage.objects.count()}"
+    # Not count(), which MongoDB's backend cannot run inside a transaction.
+    issued = len(Invoice.objects.exclude(state=Invoice.State.DRAFT).values_list("pk"))
+    messages = len(OutboxMessage.objects.values_list("pk"))
+    return f"invoices issued: {issued}, messages in the outbox: {messages}"
 
 
 def _booked(message: Message) -> str:

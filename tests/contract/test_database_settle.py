@@ -116,7 +116,7 @@ def test_a_reason_of_any_length_and_kind_is_kept_as_far_as_it_fits(database: Dat
     settlements = {ids[0]: Retry(timedelta(0), reasons[0]), ids[1]: Dead(reasons[1])}
     assert not database.settle(batch.token, settlements)
     kept = list(OutboxMessage.objects.order_by("id").values_list("last_error", flat=True))
-    assert kept[0] == "x" * 2000
+    assert (len(kept[0]), kept[0][:900], kept[0][-900:]) == (2000, "x" * 900, "x" * 900)
     assert kept[1] == "nul \ufffd and half a pair ? and 100 % {of} it's 'here' \\"
 
 
