@@ -97,6 +97,7 @@ def test_every_page_opens_and_messages_can_be_requeued(server, sit_down, everyth
     somebody.visit(f"{LIST}?state=published")
     page.locator("#action-toggle").check()
     expect(page.get_by_text("Select all")).to_have_count(0)
+    page.locator("#action-toggle").uncheck()  # the action bar of Unfold covers the page links
     page.locator('a[href*="p=2"]').last.click()
     expect(page.locator('input[name="_selected_action"]')).to_have_count(2)
     check(somebody, server, "second page")
