@@ -88,10 +88,9 @@ def report_bypass(task: str, reason: Bypass) -> None:
     if reason not in logged:
         logged.add(reason)
         level, explanation = _EXPLANATIONS[reason]
-        logger.log(
-            level,
-            "A call of the task %r bypasses the outbox, because %s. This is logged once per process.",
-            task,
-            explanation,
-            extra={"event": "task_bypassed", "task": task, "reason": reason.value},
-        )
+        text = "A call of the task %r bypasses the outbox, because %s. This is logged once per process."
+        extra = {"event": "task_bypassed", "task": task, "reason": reason.value}
+        if level == logging.WARNING:
+            logger.warning(text, task, explanation, extra=extra)
+        else:
+            logger.info(text, task, explanation, extra=extra)
