@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial, wraps
 from http import HTTPStatus
@@ -20,7 +20,7 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.http.response import HttpResponseBase
 
-from django_outbox.databases import database_for
+from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
@@ -38,6 +38,7 @@ from django_outbox.idempotency.identity import (
 )
 from django_outbox.logs import forget_frames
 from django_outbox.models import StoredResponse
+from django_outbox.tenants import current_tenant
 
 # Responses to idempotent requests: reserve a key, store what was answered, answer it again.
 #
@@ -228,7 +229,8 @@ class IdempotencyPolicy:
     scope: Callable[[HttpRequest], str] = field(default=default_scope)
     """Whose keys they are: the same key of two scopes is two keys."""
     using: str = DEFAULT_DB_ALIAS
-    """The database of the view's effect; the view runs in one transaction on it."""
+    """The database of the view's effect; the view runs in one transaction on it. While a tenant is active,
+    the default is the database that the routers choose for that tenant."""
 
     def __post_init__(self) -> None:
         for option, problem in self._problems():
@@ -289,7 +291,9 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
         answer = _answer_async if is_async or is_of_async_class else _answer
         call = partial(view, *args, **kwargs)
         # Inside a view of REST framework, Django has applied ATOMIC_REQUESTS already.
-        return answer(request, call, policy, is_atomic and not _is_of_rest_framework(request))
+        return answer(
+            request, call, _for_tenant(policy), is_atomic and not _is_of_rest_framework(request)
+        )
 
     if iscoroutinefunction(view):
         markcoroutinefunction(wrapper)
@@ -298,6 +302,13 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
         with suppress(Exception):
             vars(wrapper)["__signature__"] = inspect.signature(view, eval_str=True)
     return transaction.non_atomic_requests(using=policy.using)(wrapper)
+
+
+def _for_tenant(policy: IdempotencyPolicy) -> IdempotencyPolicy:
+    """Return the policy with the active tenant's database, so that response and effect commit together."""
+    if policy.using != DEFAULT_DB_ALIAS or current_tenant() is None:
+        return policy
+    return replace(policy, using=alias_for(StoredResponse))
 
 
 def _request_among(args: tuple[Any, ...], kwargs: dict[str, Any], view: Any) -> Any:

@@ -1,0 +1,224 @@
+"""What test_layouts.py runs inside its projects, which have the tenants "acme" and "beta"."""
+
+import io
+import json
+from datetime import timedelta
+from uuid import uuid4
+
+import django
+import pytest
+from django.apps import apps
+from django.conf import settings
+from django.core.management import CommandError, call_command
+from django.db import OperationalError, connection, connections, transaction
+from django.http import HttpResponse
+from django.test import RequestFactory, override_settings
+from django.utils import timezone
+
+from django_outbox import enqueue
+from django_outbox.consumers import consumer, process_once
+from django_outbox.databases import outbox_alias
+from django_outbox.encryption import rotation as keys
+from django_outbox.encryption.exceptions import StillInUse
+from django_outbox.encryption.tenancy import detected
+from django_outbox.idempotency.http import idempotent_request
+from django_outbox.models import OutboxMessage, ProcessedMessage, StoredResponse
+from django_outbox.tenants import TENANT_HEADER, UnknownTenant
+from tests.support.messages import received
+
+NAMES = ("acme", "beta")
+Note = apps.get_model("shop", "Note")
+OLD = settings.OUTBOX_ENCRYPTION["KEYRINGS"]["default"]
+NEW = "b:primary:ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
+
+
+def tenant(name):
+    return detected().activate(name)
+
+
+def ring(entries):
+    return override_settings(OUTBOX_ENCRYPTION={"KEYRINGS": {"default": entries}})
+
+
+def run(*words):
+    out = io.StringIO()
+    call_command(*words, stdout=out, stderr=io.StringIO())
+    return out.getvalue()
+
+
+def relay():
+    if "acme" in connections:
+        for name in NAMES:
+            run("outbox_relay", "--once", "--database", name)
+    elif "django_outbox" in settings.SHARED_APPS:
+        run("outbox_relay", "--once")
+    else:
+        run("outbox_tenant", "--all", "outbox_relay", "--once")
+
+
+def take_notes(name):
+    with tenant(name):
+        texts = [note.text for note in Note.objects.order_by("pk")]
+        Note.objects.all().delete()
+    return texts
+
+
+def create_schemas():
+    for name in NAMES:
+        apps.get_model("customers", "Client")(schema_name=name).save(verbosity=0)
+    run("check", "--database", "default")
+
+
+def events():
+    same = {"message_id": uuid4(), "aggregate": ("order", 7), "sequence": 1}
+    for name in NAMES:
+        with tenant(name), transaction.atomic(using=outbox_alias()):
+            enqueue("order.placed", {"text": name}, **same)
+    relay()
+    for name in NAMES:
+        with tenant(name):
+            assert ProcessedMessage.objects.filter(consumer__startswith="notes").exists()
+        assert take_notes(name) == [name]
+
+
+def tasks():
+    if django.VERSION < (6, 0):
+        return
+    from django.tasks.exceptions import TaskResultDoesNotExist
+    from shop.jobs import note
+
+    results = {}
+    for name in NAMES:
+        with tenant(name):
+            results[name] = note.enqueue(name).id
+    relay()
+    for name in NAMES:
+        assert take_notes(name) == [name]
+        with tenant(name):
+            assert note.get_result(results[name]).return_value == name
+    with tenant("beta"), pytest.raises(TaskResultDoesNotExist):
+        note.get_result(results["acme"])
+
+
+def one_worker():
+    """The effect rolls back with the inbox row, in a process that serves every tenant."""
+
+    def crash(message):
+        Note.objects.create(text="lost")
+        raise RuntimeError
+
+    message = received(headers={TENANT_HEADER: "acme"}, body='{"text": "kept"}')
+    with pytest.raises(RuntimeError):
+        process_once("notes", message, crash)
+    process_once("notes", message)
+    process_once("notes", message)
+    assert take_notes("acme") == ["kept"]
+    assert not ProcessedMessage.objects.using("default").exists()
+
+
+def requests():
+    view = idempotent_request(lambda request: HttpResponse())
+    with tenant("acme"):
+        view(RequestFactory().post("/", headers={"Idempotency-Key": "one"}))
+    assert [each for each in connections if StoredResponse.objects.using(each).exists()] == ["acme"]
+
+
+def pruning():
+    long_ago = timezone.now() - timedelta(days=900)
+    due = set()
+    for name in NAMES:
+        with tenant(name):
+            OutboxMessage.objects.update(published_at=long_ago)
+            ProcessedMessage.objects.update(processed_at=long_ago)
+            due |= set(OutboxMessage.objects.values_list("headers__outbox-tenant", "message_id"))
+            if "acme" in connections:
+                run("outbox_stats", "--database", name)
+    assert f" {len(due)} published" in run("outbox_prune", "--dry-run")
+    with override_settings(OUTBOX={"RETENTION": {"published": 3600}}):
+        for name in NAMES:
+            with tenant(name):
+                apps.get_model("django_outbox", "TaskRun").objects.update(
+                    last_attempted_at=long_ago
+                )
+        run("outbox_prune")
+    for name in NAMES:
+        with tenant(name):
+            assert not OutboxMessage.objects.exists()
+            assert not ProcessedMessage.objects.exists()
+
+
+def rotation():
+    for name in NAMES:
+        with tenant(name):
+            Note.objects.create(text=name)
+    with ring(f"{NEW} {OLD.replace('primary', 'retired')}"):
+        counts = json.loads(run("outbox_keys", "status", "--json"))["values"]["shop.note.text"]
+        assert [each["kids"] for each in counts.values() if each["kids"]] == [{"a": 1}] * 2
+        with tenant("acme"), pytest.raises(StillInUse, match=r"shop\.note\.text 2"):
+            keys.destroy("default", "a", lambda seconds: None)
+        run("outbox_reencrypt")
+        keys.destroy("default", "a", lambda seconds: None)
+    with ring(NEW):
+        for name in NAMES:
+            with tenant(name):
+                assert Note.objects.get().text == name
+
+
+def wrong_key():
+    for name in (None, *NAMES):
+        with tenant(name):
+            apps.get_model("django_outbox_encryption", "KeyFingerprint").objects.all().delete()
+    alias = "beta" if "beta" in connections else "default"
+    with ring(OLD.replace("a:primary", "b:primary")):
+        for words in (
+            ["outbox_keys", "status"],
+            ["outbox_reencrypt"],
+            ["check", "--database", alias],
+        ):
+            with pytest.raises(CommandError, match="beta"):
+                run(*words)
+
+
+def dropped_schema():
+    with connection.cursor() as cursor:
+        cursor.execute("DROP SCHEMA beta CASCADE")
+    with pytest.raises(UnknownTenant):
+        process_once("notes", received(headers={TENANT_HEADER: "beta"}))
+    assert connection.schema_name == "public"
+
+
+def schema_without_tenant():
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM customers_client")
+    with ring(f"{OLD.replace('a:', 'c:', 1)} {NEW.replace('primary', 'retired')}"):
+        with pytest.raises(StillInUse, match="--ignore acme"):
+            keys.destroy("default", "b", lambda seconds: None)
+        run("outbox_keys", "status", "--ignore", "acme")
+
+
+def unreachable_tenant():
+    connections["acme"].close()
+    connections["acme"].settings_dict["NAME"] = "no/such/directory.sqlite3"
+    with ring(NEW), pytest.raises(CommandError):
+        run("outbox_keys", "status")
+    with tenant("beta"):
+        process_once("other", received(), lambda message: None)
+        ProcessedMessage.objects.update(processed_at=timezone.now() - timedelta(days=900))
+    with pytest.raises(CommandError) as failure:
+        run("outbox_prune")
+    assert isinstance(failure.value.__cause__, OperationalError)
+    assert not ProcessedMessage.objects.using("beta").exists()
+
+
+def relay_without_hook():
+    from tenancy import DatabaseTenants
+
+    consumer("team.made", name="teams")(lambda message: Note.objects.using("acme").create(text="x"))
+    with DatabaseTenants().activate("acme"), transaction.atomic(using="acme"):
+        enqueue("team.made", {})
+    run("outbox_relay", "--once", "--database", "acme")
+    assert ProcessedMessage.objects.using("acme").count() == 1
+    assert not ProcessedMessage.objects.using("default").exists()
+    OutboxMessage.objects.using("acme").update(published_at=timezone.now() - timedelta(days=900))
+    run("outbox_prune", "--database", "acme")
+    assert not OutboxMessage.objects.using("acme").exists()

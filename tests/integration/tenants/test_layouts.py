@@ -1,0 +1,129 @@
+"""Real projects with a schema or a database for each tenant, built from docs/howto/tenants.md.
+
+Each test runs the functions of ``scenarios.py`` that it names in a process of the project.
+"""
+
+import re
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.support import services
+from tests.support.small_project import SETTINGS, small_project
+
+PAGE = (Path(__file__).parents[3] / "docs/howto/tenants.md").read_text("utf-8")
+EXAMPLES = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
+SHOP = """
+from django.db import models
+from django_outbox.encryption import EncryptedCharField
+
+class Note(models.Model):
+    text = EncryptedCharField(max_length=20)
+"""
+CUSTOMERS = """
+from django_tenants.models import DomainMixin, TenantMixin
+
+class Client(TenantMixin): pass
+class Domain(DomainMixin): pass
+"""
+TASKS = """
+from django.tasks import task
+from shop.models import Note
+
+@task
+def note(text):
+    Note.objects.create(text=text)
+    return text
+"""
+COMMON = """
+import django
+if django.VERSION >= (6, 0):
+    TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "OPTIONS": {"SEAL": True}}}
+"""
+DATABASES = """
+INSTALLED_APPS = ["django_outbox", *INSTALLED_APPS]
+for alias in ("acme", "beta"):
+    DATABASES[alias] = {**DATABASES["default"], "NAME": f"{alias}.sqlite3"}
+"""
+
+
+def write_shop(project, settings):
+    project.write("settings.py", SETTINGS + COMMON + settings)
+    project.write("shop/models.py", SHOP)
+    project.write("shop/jobs.py", TASKS)
+    project.write("shop/consumers.py", EXAMPLES["shop/consumers.py"])
+
+
+def scenarios(*names):
+    return [f"from tests.integration.tenants import scenarios; scenarios.{n}()" for n in names]
+
+
+def commands(heading):
+    """The commands that the page shows in this section, with relays that end by themselves."""
+    section = PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    lines = re.findall(r"^python manage.py (.+)$", section, re.MULTILINE)
+    assert lines
+    return [f"$ {line} --once" if "outbox_relay" in line else f"$ {line}" for line in lines]
+
+
+@pytest.fixture
+def schemas(tmp_path, database):
+    services.require(services.POSTGRESQL_URL, "PostgreSQL")
+    if not find_spec("django_tenants"):
+        services.do_without("django-tenants is not installed")
+    with small_project(tmp_path, "postgresql") as project:
+        project.write("customers/models.py", CUSTOMERS)
+        yield project
+
+
+@pytest.fixture
+def databases(tmp_path):
+    with small_project(tmp_path, "sqlite", "shop") as project:
+        project.write("tenancy.py", EXAMPLES["tenancy.py"])
+        yield project
+
+
+MIGRATE = ("$ makemigrations shop", "$ migrate", "$ migrate --database beta")
+
+
+@pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])
+def test_a_schema_for_each_tenant(schemas, outbox_in):
+    settings = EXAMPLES["settings.py, with django-tenants"]
+    steps = commands("A schema for each tenant")
+    if outbox_in == "TENANT_APPS":
+        settings += "SHARED_APPS.remove('django_outbox'); TENANT_APPS.append('django_outbox')\n"
+        steps = steps[:1]
+    write_shop(schemas, settings)
+    schemas.run(
+        "$ check",
+        "$ makemigrations customers shop",
+        *steps,
+        *scenarios("create_schemas", "events", "tasks", "pruning", "rotation", "wrong_key"),
+        *scenarios("dropped_schema", "schema_without_tenant"),
+    )
+
+
+def test_key_commands_cover_django_tenants_without_the_setting(schemas):
+    write_shop(schemas, EXAMPLES["settings.py, with django-tenants"] + "del OUTBOX_TENANTS\n")
+    schemas.run(
+        "$ makemigrations customers shop",
+        "$ migrate_schemas",
+        *scenarios("create_schemas", "rotation"),
+    )
+
+
+def test_a_database_for_each_tenant(databases):
+    write_shop(databases, DATABASES + EXAMPLES["settings.py, with a database for each tenant"])
+    databases.run(
+        *MIGRATE,
+        *commands("A database for each tenant"),
+        *commands("Commands"),
+        *scenarios("events", "tasks", "one_worker", "requests", "pruning", "rotation", "wrong_key"),
+        *scenarios("unreachable_tenant"),
+    )
+
+
+def test_without_the_hook_the_inbox_follows_the_relay_into_its_database(databases):
+    write_shop(databases, DATABASES + 'DATABASE_ROUTERS = ["tenancy.Router"]\n')
+    databases.run(*MIGRATE[:2], "$ migrate --database acme", *scenarios("relay_without_hook"))

@@ -1,0 +1,30 @@
+"""Tenants that share all tables, so that tests can switch between them in this process."""
+
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from django_outbox.tenants import Tenants, UnknownTenant
+
+HOOK = "tests.support.tenants.SharedTables"
+active = ContextVar("tenant", default=None)
+
+
+class SharedTables(Tenants):
+    def current(self):
+        return active.get()
+
+    @contextmanager
+    def activate(self, name):
+        if name is not None and name not in self.names():
+            raise UnknownTenant(name)
+        token = active.set(name)
+        try:
+            yield
+        finally:
+            active.reset(token)
+
+    def names(self):
+        return ["acme", "beta"]
+
+
+tenant = SharedTables().activate
