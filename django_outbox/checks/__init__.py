@@ -13,7 +13,7 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.celery import checks as celery
-from django_outbox.checks import databases, django_tasks, settings, tenants
+from django_outbox.checks import databases, django_tasks, event_types, settings, tenants
 from django_outbox.conf import settings_problems
 from django_outbox.kafka import checks as kafka
 from django_outbox.rabbitmq import checks as rabbitmq
@@ -38,6 +38,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     settings.check_routes,
     settings.check_source,
     settings.check_topics,
+    event_types.check_typed_consumers,
     settings.check_topology,
     settings.check_debezium,
     celery.check_calls,
@@ -70,6 +71,7 @@ def register_checks() -> None:
     # Without a tag of ours: asked for by a tag, Django 6.1 runs it though no database is named.
     checks.register(_if_settings_are_valid(databases.check_server), checks.Tags.database)
     checks.register(_if_settings_are_valid(tenants.check_routing), checks.Tags.database)
+    checks.register(_if_settings_are_valid(event_types.check_index_tags), checks.Tags.database)
     operation = _if_settings_are_valid(databases.check_operation)
     checks.register(operation, checks.Tags.database, deploy=True)
 
