@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from django.db import Error, connections, router
 from django.db.models import Model
@@ -14,8 +14,15 @@ from django_outbox.encryption import locations
 from django_outbox.encryption.locations import Location
 from django_outbox.encryption.tenancy import detected
 
-if TYPE_CHECKING:
-    from django_outbox.encryption.rotation import Source
+
+class Locatable(Protocol):
+    """The part of a source that says where its values are."""
+
+    name: str
+
+    def databases(self) -> Iterable[str]:
+        """Return the aliases of the databases that hold the values."""
+        ...
 
 
 @runtime_checkable
@@ -57,7 +64,7 @@ class Survey:
     gaps: list[Gap] = field(default_factory=list)
     _seen: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
 
-    def add(self, source: Source, location: Location) -> None:
+    def add(self, source: Locatable, location: Location) -> None:
         """Add the location unless its tables are already known. Its tenant must be active."""
         tables = tables_of(source, location.alias)
         if tables <= self._seen[source.name]:
@@ -72,7 +79,7 @@ class Survey:
                 )
                 self.gaps.append(Gap(source.name, problem))
 
-    def add_other_schemas(self, source: Source) -> None:
+    def add_other_schemas(self, source: Locatable) -> None:
         """Add a gap for each copy of the source's tables that no alias and no tenant leads to."""
         if not isinstance(source, Inspectable):
             return
@@ -90,7 +97,7 @@ class Survey:
 
 
 def survey(
-    sources: Sequence[Source], *, everywhere: bool = False, ignore: Collection[str] = ()
+    sources: Sequence[Locatable], *, everywhere: bool = False, ignore: Collection[str] = ()
 ) -> Survey:
     """Locate the values of these sources, for every tenant.
 
@@ -117,7 +124,7 @@ def survey(
     return result
 
 
-def tables_of(source: Source, alias: str) -> set[tuple[str, ...]]:
+def tables_of(source: Locatable, alias: str) -> set[tuple[str, ...]]:
     """Return the identities of the source's tables, as the active tenant sees them in this database."""
     models: list[type[Model] | None] = [model for model, _ in _columns(source)]
     return {locations.table_identity(model, alias) for model in models or [None]}
@@ -133,7 +140,7 @@ def locations_of(model: type[Model]) -> list[Location]:
     return list(found.values())
 
 
-def _columns(source: Source) -> Sequence[tuple[type[Model], str]]:
+def _columns(source: Locatable) -> Sequence[tuple[type[Model], str]]:
     return source.columns if isinstance(source, Inspectable) else ()
 
 
@@ -146,7 +153,7 @@ def _is_expected(model: type[Model], alias: str) -> bool:
     )
 
 
-def _missing_table(source: Source, model: type[Model], location: Location) -> Gap:
+def _missing_table(source: Locatable, model: type[Model], location: Location) -> Gap:
     # The values may be in a table that a pending migration renames, or this is the wrong database.
     problem = (
         f"the table {model._meta.db_table} does not exist ({location}). Check that this is the right"
@@ -155,14 +162,14 @@ def _missing_table(source: Source, model: type[Model], location: Location) -> Ga
     return Gap(source.name, problem, source.name)
 
 
-def _missing_tables(source: Source, tenant: str | None) -> Iterator[Gap]:
+def _missing_tables(source: Locatable, tenant: str | None) -> Iterator[Gap]:
     for model, _ in _columns(source):
         home = router.db_for_write(model)
         if _is_expected(model, home) and not locations.has_table(model, home):
             yield _missing_table(source, model, Location(home, tenant))
 
 
-def _nowhere(source: Source, result: Survey) -> Iterator[Gap]:
+def _nowhere(source: Locatable, result: Survey) -> Iterator[Gap]:
     """Yield a gap if the table exists in no database, unless it is for tenants and there are none."""
     is_managed = any(model._meta.managed for model, _ in _columns(source))
     is_reported = any(gap.source == source.name for gap in result.gaps)
@@ -174,7 +181,7 @@ def _nowhere(source: Source, result: Survey) -> Iterator[Gap]:
         yield Gap(source.name, problem, source.name)
 
 
-def _add_database(result: Survey, sources: Iterable[Source], alias: str) -> None:
+def _add_database(result: Survey, sources: Iterable[Locatable], alias: str) -> None:
     """Add the sources' tables in this database, whatever the routers say and even if it is read-only."""
     if not locations.is_configured(alias) or locations.is_mirror(alias):
         return
