@@ -32,6 +32,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import bounded, compat
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.claims import (
+    DUE_SINCE,
     EXPIRED,
     FAILED,
     MESSAGE_COLUMNS,
@@ -429,20 +430,29 @@ class Database(ABC):
         Rows held back by order, and rows under a live lease, do not count. Reads only.
         """
         by_time = replace(limits, by_priority=False)
-        sql = self._claiming(_NEXT_DUE, by_time, seconds=self.dialect.seconds_until_due)
-        with self.connection.cursor() as cursor:
-            cursor.execute(*sql)
-            row = cursor.fetchone()
-        return None if row is None else float(row[0])
+        seconds = self.dialect.seconds_until_due
+        rows = self._read_queue(
+            *self._claiming(_NEXT_DUE, by_time, only_due=False, seconds=seconds)
+        )
+        return float(rows[0][0]) if rows else None
 
-    def _claiming(self, sql: str, limits: Limits, **words: object) -> Fragment:
-        """The statement for the rows that the limits allow, and its parameters up to there."""
+    def _read_queue(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
+        """Run a query that contains the claim's rule, and return its rows."""
+        with self.connection.cursor() as cursor:
+            cursor.execute(sql, params)
+            rows: Sequence[Sequence[Any]] = cursor.fetchall()
+        return rows
+
+    def _claiming(
+        self, sql: str, limits: Limits, *, only_due: bool = True, **words: object
+    ) -> Fragment:
+        """Fill the claim's rule into a statement. Return the SQL and the rule's parameters."""
         dialect = self.dialect
-        free = claimable(dialect, self.table, limits)
-        (with_busy, busy_params), (condition, free_params) = free.with_busy, free.condition
+        due = f"available_at <= {dialect.now} AND " if only_due else ""
         if self.supports_due_since and limits.due_since is not None:
-            condition += " AND available_at >= %s"
-            free_params += (limits.due_since,)
+            due += "available_at >= %s AND "
+        free = claimable(dialect, self.table, limits, due)
+        (with_busy, busy_params), (condition, free_params) = free.with_busy, free.condition
         index = "django_outbox_tasks" if limits.by_priority else "django_outbox_due"
         text = sql.format(
             table=self.table,
@@ -453,7 +463,8 @@ class Database(ABC):
             free=condition,
             **words,
         )
-        return text, busy_params + free_params
+        params = busy_params + free_params
+        return text, tuple(limits.due_since if each is DUE_SINCE else each for each in params)
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         """The database's time, and the result of each query."""

@@ -44,6 +44,8 @@ Fragment: TypeAlias = tuple[str, tuple[Any, ...]]
 
 EVERYTHING: Fragment = ("TRUE", ())
 NOTHING: Fragment = ("FALSE", ())
+#: A placeholder for ``Limits.due_since`` among the parameters of a cached ``ClaimRule``.
+DUE_SINCE = object()
 
 
 def of_kinds(kinds: Iterable[str]) -> str:
@@ -70,6 +72,8 @@ class Dialect:
     """Makes it read through the index ``{}``, whatever its statistics say."""
     id_in_list: str = ""
     """Whether the id is in a JSON list, the only parameter."""
+    indexes_busy_aggregates: bool = False
+    """Whether the index of busy rows can be searched by aggregate. That needs partial indexes."""
     failed: str = ""
     """A SELECT of the fields of ``FailedAttempt`` and ``token``. Parameters: the lease token, a JSON list of rows."""
 
@@ -131,11 +135,14 @@ _APART_FROM_DEAD = f"""
 # The kind comes last, by force of CASE: it is the last column, and where many rows wait for one, reading as
 # far as that in each of them makes a claim on PostgreSQL an eighth slower.
 _IN_ORDER = """
-CASE WHEN aggregate_id = '' OR {unordered} OR CASE
+CASE WHEN aggregate_id = '' OR {unordered} OR {is_free} THEN {relayed} ELSE FALSE END
+"""
+_IS_FREE = """
+CASE
     WHEN attempts > 0 THEN id IN (SELECT {hint} head FROM busy) {or_first_of_topic}
     ELSE (aggregate_type, aggregate_id)
         NOT IN (SELECT {hint} aggregate_type, aggregate_id FROM busy) {and_topic_is_free}
-END THEN {relayed} ELSE FALSE END
+END
 """
 _OR_FIRST_OF_TOPIC = "OR id IN (SELECT {hint} head FROM unroutable)"
 _AND_TOPIC_IS_FREE = """
@@ -143,12 +150,71 @@ AND (aggregate_type, aggregate_id, topic)
     NOT IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM unroutable)
 """
 
+# Computing the sets above reads every busy row, which is slow when many messages are backing off.
+# In that case the first candidates of a claim are checked by searching the index for their own
+# aggregate. The database computes a set only when a row needs it, so most claims never compute
+# one. A claim that has to skip many blocked rows still uses the sets for the later rows, because
+# a hash lookup is much cheaper than an index search.
+
+#: The number of busy rows above which aggregates are searched for one by one. Below it the sets
+#: are cheap, and the batches that a few relays have in flight do not reach it.
+MANY_BUSY_ROWS = 4000
+#: The number of candidates that are checked in this way, in addition to the claim's batch size.
+SEARCHED_CANDIDATES = 2000
+#: The most busy rows that one search reads.
+ROWS_PER_SEARCH = 20
+
+_FRONT = """
+, front {materialized} (
+    SELECT id FROM {table}
+    WHERE status = 'pending' AND EXISTS (
+        SELECT 1 FROM (
+            SELECT id FROM {table} WHERE status = 'pending' AND attempts > 0
+            ORDER BY aggregate_type, aggregate_id, id
+            LIMIT 1 OFFSET {many}
+        ) AS beyond
+    ) AND {candidate}
+    ORDER BY {order}
+    LIMIT {rows}
+)
+"""
+# The result is NULL if the rows that were read do not decide the question. The aggregate id is
+# compared as a range, so that no other index has the requested order, whatever the statistics say.
+_SEARCH = """
+CASE WHEN id NOT IN (SELECT id FROM front) THEN NULL {when_dead} ELSE (
+    SELECT CASE
+        WHEN count(CASE WHEN NOT {unordered} AND {blocks} THEN 1 END) > 0 THEN FALSE
+        WHEN count(*) < {rows} OR ({table}.attempts > 0 AND max(other.id) >= {table}.id) THEN TRUE
+    END
+    FROM (
+        SELECT id, topic, unroutable_since FROM {table} AS tried
+        WHERE status = 'pending' AND attempts > 0 AND aggregate_type = {table}.aggregate_type
+            AND aggregate_id BETWEEN {table}.aggregate_id AND {table}.aggregate_id
+        ORDER BY aggregate_id, id
+        LIMIT {rows}
+    ) AS other
+) END
+"""
+_WHEN_DEAD = f"""
+WHEN (aggregate_type, aggregate_id) IN (SELECT aggregate_type, aggregate_id {_DEAD})
+THEN CASE WHEN attempts = 0 THEN FALSE END
+"""
+_BLOCKS = "({table}.attempts = 0 OR other.id < {table}.id)"
+_BLOCKS_APART = f"""
+{_BLOCKS} AND (other.unroutable_since IS NULL OR other.topic = {{table}}.topic)
+AND ({{table}}.attempts = 0 OR (other.unroutable_since IS NULL) = ({{table}}.unroutable_since IS NULL))
+"""
+
 
 @lru_cache(maxsize=256)
-def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
-    """The rows of the topics that are under no live lease and that order does not hold back."""
-    condition = f"(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
-    params: tuple[Any, ...] = ()
+def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> ClaimRule:
+    """Return the rule for rows that match the limits, are not leased and are not blocked.
+
+    ``due`` contains conditions on ``available_at``, each followed by AND. If it has a parameter,
+    ``DUE_SINCE`` takes its place among the parameters, so that the rule can be cached.
+    """
+    condition = f"{due}(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
+    params: tuple[Any, ...] = (DUE_SINCE,) * due.count("%s")
     if limits.by_priority:
         condition += " AND niceness IS NOT NULL"
     for selection in (limits.topics, limits.reachable):
@@ -162,10 +228,8 @@ def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
         return ClaimRule(("", ()), (f"{condition} AND {relayed}", params))
     holding = partial(_holding, dialect, table, limits.unordered, limits.blocking)
     apart = limits.unroutable_apart
-    condition += " AND " + _IN_ORDER.format(
-        unordered=loose,
+    is_free = _IS_FREE.format(
         hint=dialect.hint,
-        relayed=relayed,
         or_first_of_topic=_OR_FIRST_OF_TOPIC.format(hint=dialect.hint) if apart else "",
         and_topic_is_free=_AND_TOPIC_IS_FREE.format(hint=dialect.hint) if apart else "",
     )
@@ -175,7 +239,36 @@ def claimable(dialect: Dialect, table: str, limits: Limits) -> ClaimRule:
         unroutable, unroutable_params = holding(is_unroutable=True)
         busy += _UNROUTABLE.format(materialized=dialect.materialized, held=unroutable)
         held_params += unroutable_params
-    return ClaimRule((busy, held_params), (condition, params + loose_params))
+    search_params: tuple[Any, ...] = ()
+    if dialect.indexes_busy_aggregates:
+        busy += _FRONT.format(
+            materialized=dialect.materialized,
+            table=table,
+            many=MANY_BUSY_ROWS,
+            candidate=condition,
+            order=", ".join(limits.order),
+            rows=limits.rows + SEARCHED_CANDIDATES,
+        )
+        held_params += params
+        search, search_params = _search(dialect, table, limits)
+        is_free = f"coalesce({search}, {is_free})"
+    condition += " AND " + _IN_ORDER.format(unordered=loose, is_free=is_free, relayed=relayed)
+    return ClaimRule((busy, held_params), (condition, params + loose_params + search_params))
+
+
+def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
+    """Return an expression that decides from a row's own aggregate whether the row may be claimed."""
+    loose, params = selected(limits.unordered, dialect)
+    dead, dead_params = selected(limits.blocking, dialect)
+    is_blocking = (dead, dead_params) != NOTHING
+    search = _SEARCH.format(
+        table=table,
+        when_dead=_WHEN_DEAD.format(table=table, blocking=dead) if is_blocking else "",
+        unordered=loose,
+        blocks=(_BLOCKS_APART if limits.unroutable_apart else _BLOCKS).format(table=table),
+        rows=ROWS_PER_SEARCH,
+    )
+    return search, dead_params + params
 
 
 @lru_cache(maxsize=16)

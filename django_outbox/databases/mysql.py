@@ -116,7 +116,7 @@ MYSQL = replace(
 _CANDIDATES = """
 {with_busy}
 SELECT id, size, topic, aggregate_type, aggregate_id FROM {table} {due_index}
-WHERE status = 'pending' AND available_at <= {now} AND {free}
+WHERE status = 'pending' AND {free}
 ORDER BY {order}
 LIMIT %s
 """

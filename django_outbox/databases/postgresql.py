@@ -181,6 +181,7 @@ DIALECT = Dialect(
     seconds_until_due=f"greatest(0, date_part('epoch', available_at - {_CLAIM_NOW}))",
     due=f"{_CLAIM_NOW} + delay * INTERVAL '1 second'",
     id_in_list="id = ANY(translate(%s, '[]', '{}')::bigint[])",
+    indexes_busy_aggregates=True,
     failed="""
         SELECT (value->>0)::bigint AS row_id, (value->>1)::float8 AS delay, value->>2 AS reason,
             (value->>3)::integer AS is_charged, (value->>4)::integer AS refund, %s::uuid AS token
@@ -195,7 +196,7 @@ _DUE = """
 due AS MATERIALIZED (
     {with_busy}
     SELECT {order}, size, attempts, aggregate_type, aggregate_id FROM {table}
-    WHERE status = 'pending' AND available_at <= {now} AND {free}
+    WHERE status = 'pending' AND {free}
     ORDER BY {order}
     LIMIT {rows}
     FOR UPDATE SKIP LOCKED
@@ -258,13 +259,15 @@ _RETURNING = ", ".join(_AS.get(column, f"message.{column}") for column in CLAIME
 # aggregates in those sets; no compiling of a statement that runs for milliseconds. No wait for the disk: a
 # lease that a crash of the server takes along means that its messages are sent once more, which a lease
 # that ends in the crash means as well.
-_CLAIM_SETTINGS = """
-set_config('lock_timeout', '{max_wait}s', TRUE), set_config('tcp_user_timeout', '{max_wait}s', TRUE),
+_PLANNER_SETTINGS = """
 set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
 set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
-set_config('synchronous_commit', 'off', TRUE),
 set_config('work_mem',
     greatest(pg_size_bytes(current_setting('work_mem')) / 1024, 65536)::text, TRUE)
+"""
+_CLAIM_SETTINGS = f"""
+set_config('lock_timeout', '{{max_wait}}s', TRUE), set_config('tcp_user_timeout', '{{max_wait}}s', TRUE),
+set_config('synchronous_commit', 'off', TRUE), {_PLANNER_SETTINGS}
 """
 _UNKNOWN_ISOLATION = (
     "The server begins transactions at {level}, of which Django is not told: a message id that another"
@@ -500,22 +503,37 @@ class PostgreSQL(Database):
         )
         params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
         try:
-            with self._transaction_for(1) as cursor:
-                statements = [*self._calls_before_claim(limits), sql]
-                rows = run_together(
-                    cursor, [*self._isolation(), *self._as_prepared(statements)], params
-                )
-            if self._uses_prepared:
-                self._prepared.mark_prepared(self.connection.connection)
+            rows = self._run_prepared([*self._calls_before_claim(limits), sql], params)
         except DatabaseError as error:
-            if is_void_plan(error) and self._disable_prepared():
-                return self._claim_rows(limits, lease)
             if not is_lock_timeout(error):
                 raise
             self.warn_of_stuck_claim()
             return []
         would_overtake = bool(rows) and rows[0][0] is None
         return self._claim_rows(replace(limits, due_since=None), lease) if would_overtake else rows
+
+    def _read_queue(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
+        # The rule relies on the same planner settings here as in a claim.
+        if self.is_in_transaction:
+            return super()._read_queue(sql, params)
+        return self._run_prepared([f"SELECT {_PLANNER_SETTINGS}", sql], params)
+
+    def _run_prepared(
+        self, statements: Sequence[str], params: Sequence[Any]
+    ) -> Sequence[Sequence[Any]]:
+        """Run the statements in one transaction and one round trip. Return the last one's rows."""
+        try:
+            with self._transaction_for(1) as cursor:
+                rows = run_together(
+                    cursor, [*self._isolation(), *self._as_prepared(statements)], params
+                )
+        except DatabaseError as error:
+            if is_void_plan(error) and self._disable_prepared():
+                return self._run_prepared(statements, params)
+            raise
+        if self._uses_prepared:
+            self._prepared.mark_prepared(self.connection.connection)
+        return rows
 
     def _isolation(self) -> list[str]:
         """The claim has to see the leases of the claim that it waited for."""

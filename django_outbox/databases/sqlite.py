@@ -43,6 +43,7 @@ DIALECT = Dialect(
     # SQLite's date functions know no exponents.
     due=NOW_PLUS.format(seconds="printf('%%+.3f seconds', delay)"),
     id_in_list="id IN (SELECT value FROM json_each(%s))",
+    indexes_busy_aggregates=True,
     failed="""
         SELECT json_extract(value, '$[0]') AS row_id, json_extract(value, '$[1]') AS delay,
             json_extract(value, '$[2]') AS reason, json_extract(value, '$[3]') AS is_charged,
@@ -73,7 +74,7 @@ WHERE id IN (
             sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
         FROM (
             SELECT {order}, size FROM {table}
-            WHERE status = 'pending' AND available_at <= {now} AND {free}
+            WHERE status = 'pending' AND {free}
             ORDER BY {order}
             LIMIT %s
         )

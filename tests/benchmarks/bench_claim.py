@@ -1,13 +1,15 @@
 """What claiming and settling cost alone, without a broker: ratios within one run.
 
     python -m tests.benchmarks.bench_claim [--rows 10000] [--batch 500] [--rounds 5]
-        [--published 1000000] [--pending 1000000] [--waiting 200000] [--only held,published,…]
+        [--published 1000000] [--pending 1000000] [--waiting 200000] [--backoff 100000]
+        [--only held,published,…]
     TEST_DEFAULT_DATABASE=mysql python -m tests.benchmarks.bench_claim --rows 5000
 
 ``held``: leases against locks held by hand, SELECT … FOR UPDATE SKIP LOCKED and one UPDATE in the same
 transaction. ``published``: a table full of published rows against none. ``pending``: a long backlog
 against 10,000 rows. ``waiting``: one claim while an aggregate waits behind its first message. ``idle``:
-the claims of a running relay beside rows that it cannot take, against those on an empty table. The ways
+the claims of a running relay beside rows that it cannot take, against those on an empty table.
+``backoff``: claims beside ordered messages that are backing off, against an idle claim. The ways
 take turns in short rounds where that is possible; printed are medians with their quartiles.
 """
 
@@ -256,12 +258,39 @@ def bench_idle(database: Database, options: argparse.Namespace) -> None:
     del database.claim
 
 
+def bench_backoff(database: Database, options: argparse.Namespace) -> None:
+    wanted = limits(options.batch)
+
+    def milliseconds() -> dict[str, float]:
+        nothing, one, next_due = [], [], []
+        for _ in range(10 * options.rounds):
+            nothing.append(timed(lambda: database.claim(wanted, "benchmark")))
+            next_due.append(timed(lambda: database.seconds_until_due(wanted)))
+            fill(1, "'new'")
+            started = time.perf_counter()
+            batch = database.claim(wanted, "benchmark")
+            one.append(time.perf_counter() - started)
+            database.settle(batch.token, {batch.claimed[0].row_id: Published()})
+        found = {"a claim of nothing": nothing, "a claim of one": one, "next due time": next_due}
+        return {name: 1000 * statistics.median(values) for name, values in found.items()}
+
+    empty()
+    idle = milliseconds()
+    fill(options.backoff, text("n"), attempts="1", available_at="'2999-01-01 00:00:00'")
+    refresh()
+    for name, beside in milliseconds().items():
+        what = f"{name}, idle and beside {options.backoff:,} backing off, ms"
+        print(f"{what:<62} {idle[name]:.2f}  {beside:.2f}")
+        show("  as a multiple of an idle claim", [beside / idle["a claim of nothing"]], "{:.1f}")
+
+
 BENCHMARKS = {
     "held": bench_held,
     "published": bench_published,
     "pending": bench_pending,
     "waiting": bench_waiting,
     "idle": bench_idle,
+    "backoff": bench_backoff,
 }
 
 
@@ -273,6 +302,7 @@ def main() -> None:
     parser.add_argument("--published", type=int, default=1_000_000)
     parser.add_argument("--pending", type=int, default=1_000_000)
     parser.add_argument("--waiting", type=int, default=200_000)
+    parser.add_argument("--backoff", type=int, default=100_000)
     parser.add_argument("--only", default=",".join(BENCHMARKS))
     options = parser.parse_args()
     aliases = {"default", settings.TEST_DEFAULT_DATABASE}

@@ -45,8 +45,10 @@ def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_
     assert len(batch) == OTHERS
     assert all(int(claimed.message.aggregate_id) > 1_000_000 for claimed in batch.claimed)
     if backlog.vendor == "postgresql":
-        assert len(re.findall(r"\(hashed SubPlan \d+\)", plan)) == 2
-        assert not re.search(r"(?<!hashed )\(?SubPlan \d+\)", plan)
+        # Only the search for the first candidates' aggregates runs once per row.
+        [rule] = [line for line in plan.splitlines() if "hashed SubPlan" in line]
+        assert len(re.findall(r"\(hashed SubPlan \d+\)", rule)) == 3
+        assert len(re.findall(r"\(SubPlan \d+\)", rule)) == 1
         assert "using django_outbox_due" in plan
         assert "using django_outbox_busy" in plan
     elif backlog.vendor == "mysql":
@@ -58,7 +60,7 @@ def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_
         assert "temporary" not in claim
         assert "django_outbox_busy" in plan
     else:
-        assert "CORRELATED" not in plan
+        assert plan.count("CORRELATED") == 1
         assert "USING INDEX django_outbox_due" in plan
         assert "USING INDEX django_outbox_busy" in plan
 
@@ -69,8 +71,10 @@ def test_the_most_urgent_task_is_found_without_sorting_those_that_wait(database:
     fill(1, niceness="-1", sequence="42")
     batch, plan = claim_with_its_plan(database, replace(LIMITS, rows=1, by_priority=True))
     assert [claimed.message.sequence for claimed in batch.claimed] == [42]
-    [line] = [line for line in plan.splitlines() if "django_outbox_tasks" in line]
-    assert "filesort" not in line
+    lines = [line for line in plan.splitlines() if "django_outbox_tasks" in line]
+    assert lines
+    assert "django_outbox_due" not in plan
+    assert not any("filesort" in line for line in lines)
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
