@@ -85,7 +85,7 @@ def held_claim(database: Database) -> AbstractContextManager[tuple[Held[Any], Fu
         with around:
             return database.claim(LIMITS, "first")
 
-    return held(claim, after="SET lease_token")
+    return held(claim, after="leased_by = ")
 
 
 def somebody_waits_for_the_claim_lock(vendor: str) -> bool:
