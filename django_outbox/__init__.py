@@ -11,21 +11,40 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from django_outbox.context import current_context
+    from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
     from django_outbox.messages import Message, TypedMessage
     from django_outbox.producer import Event, enqueue, enqueue_many
+    from django_outbox.waiting import cancel
 
 __version__ = "0.1.0"
 
 _HOMES = {
+    "Cancellation": "django_outbox.keys",
     "Event": "django_outbox.producer",
+    "KeyOutcome": "django_outbox.keys",
     "Message": "django_outbox.messages",
+    "Replace": "django_outbox.keys",
     "TypedMessage": "django_outbox.messages",
+    "Unique": "django_outbox.keys",
+    "cancel": "django_outbox.waiting",
     "current_context": "django_outbox.context",
     "enqueue": "django_outbox.producer",
     "enqueue_many": "django_outbox.producer",
 }
 
-__all__ = ["Event", "Message", "TypedMessage", "current_context", "enqueue", "enqueue_many"]
+__all__ = [
+    "Cancellation",
+    "Event",
+    "KeyOutcome",
+    "Message",
+    "Replace",
+    "TypedMessage",
+    "Unique",
+    "cancel",
+    "current_context",
+    "enqueue",
+    "enqueue_many",
+]
 
 
 def __getattr__(name: str) -> Any:

@@ -106,6 +106,10 @@ class InvalidSchedule(RefusedMessage):
     """``available_at`` or ``delay`` is not a usable due time."""
 
 
+class InvalidKey(RefusedMessage):
+    """The key is not a ``Replace`` or a ``Unique``, or the message cannot have a key."""
+
+
 class MessageTooLarge(RefusedMessage):
     """The message would not fit through the broker. Nothing was written.
 

@@ -18,6 +18,7 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField, ExactJSONField, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
+from django_outbox.keys import KeyOutcome
 from django_outbox.routing import Kind
 
 __all__ = [
@@ -30,6 +31,7 @@ __all__ = [
     "Destination",
     "DestinationKind",
     "ExternalCall",
+    "MessageKey",
     "OutboxMessage",
     "OutboxMessageQuerySet",
     "ProcessedMessage",
@@ -200,6 +202,9 @@ class OutboxMessage(models.Model):
     # Of Django's tasks alone: the priority, negated, since MariaDB 10.6 has no descending indexes.
     niceness = models.SmallIntegerField(_("niceness"), null=True, blank=True, editable=False)
 
+    #: Set on the instance that ``enqueue`` returns if it was given a key. This is not a column.
+    key_outcome: KeyOutcome | None = None
+
     objects = OutboxMessageQuerySet.as_manager()
 
     class Meta:
@@ -300,6 +305,39 @@ class OutboxMessage(models.Model):
 
     def __str__(self) -> str:
         return f"{self.topic} {self.message_id}"
+
+
+class MessageKeyQuerySet(models.QuerySet["MessageKey"]):
+    """Queries for message keys."""
+
+    def unused(self) -> MessageKeyQuerySet:
+        """Return the keys that can be pruned, because their message no longer exists."""
+        messages = OutboxMessage.objects.filter(message_id=models.OuterRef("message_id"))
+        # The age protects a key that is reused while the query runs: its new message is not in the
+        # query's snapshot.
+        old = self.filter(used_at__lt=DatabaseNow() - timedelta(days=1))
+        return old.filter(~models.Exists(messages))
+
+
+class MessageKey(models.Model):
+    """The latest message that was written with a key. Only a keyed hash of the key is stored."""
+
+    # The primary key, because an upsert on another unique index locks gaps on MySQL.
+    digest = models.CharField(_("digest of the key"), max_length=32, primary_key=True)
+    message_id = models.UUIDField(_("message id"), null=True)
+    # When the first of the messages that replaced each other was enqueued. max_wait starts then.
+    waiting_since = models.DateTimeField(_("waiting since"))
+    used_at = models.DateTimeField(_("used at"))
+
+    objects = MessageKeyQuerySet.as_manager()
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("message key")
+        verbose_name_plural = _("message keys")
+
+    def __str__(self) -> str:
+        return self.digest
 
 
 class CapturedMessage(models.Model):

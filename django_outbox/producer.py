@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, Literal, NoReturn, TypeAlias, overload
+from typing import Any, Literal, NoReturn, TypeAlias, cast, overload
 from uuid import UUID
 
 from django.db import DatabaseError
@@ -41,6 +41,7 @@ from django_outbox.exceptions import (
     NotInTransaction,
     RefusedMessage,
 )
+from django_outbox.keys import Key
 from django_outbox.messages import HeaderValue
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.observers import carried_headers, is_observed
@@ -77,6 +78,7 @@ from django_outbox.validation import (
     topic_of_class,
     write_json,
 )
+from django_outbox.waiting import write_with_key
 
 try:
     from uuid import uuid7 as uuid7  # type: ignore[attr-defined,unused-ignore]
@@ -180,6 +182,7 @@ def enqueue(
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
     schema_version: int | None = None,
+    key: Key | None = None,
     on_conflict: Literal["raise"] = "raise",
 ) -> OutboxMessage: ...
 
@@ -198,6 +201,7 @@ def enqueue(
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
     schema_version: int | None = None,
+    key: Key | None = None,
     on_conflict: OnConflict,
 ) -> OutboxMessage | None: ...
 
@@ -215,6 +219,7 @@ def enqueue(
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
     schema_version: int | None = None,
+    key: Key | None = None,
     on_conflict: Literal["raise"] = "raise",
 ) -> OutboxMessage: ...
 
@@ -232,6 +237,7 @@ def enqueue(
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
     schema_version: int | None = None,
+    key: Key | None = None,
     on_conflict: OnConflict,
 ) -> OutboxMessage | None: ...
 
@@ -249,6 +255,7 @@ def enqueue(
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
     schema_version: int | None = None,
+    key: Key | None = None,
     on_conflict: OnConflict = "raise",
 ) -> OutboxMessage | None:
     """Write one event in the current transaction and return its row.
@@ -290,9 +297,7 @@ def enqueue(
         delay,
         schema_version,
     )
-    written = _insert(database, [prepared], on_conflict)
-    _send_enqueued(database, written)
-    return written[0] if written else None
+    return _write_one(database, prepared, on_conflict, key)
 
 
 @overload
@@ -633,15 +638,34 @@ def _instance(
 
 
 def insert(
-    database: Database, row: NewMessage, payload: Any, headers: dict[str, HeaderValue]
+    database: Database,
+    row: NewMessage,
+    payload: Any,
+    headers: dict[str, HeaderValue],
+    key: Key | None = None,
 ) -> OutboxMessage:
     """Write a row that is no event, as it is, in the current transaction.
 
     ``payload`` and ``headers`` are what its texts say, for receivers of ``message_enqueued``.
     """
-    written = _insert(database, [(row, _instance(row, payload, headers, database.alias))], "raise")
-    _send_enqueued(database, written)
-    return written[0]
+    prepared = row, _instance(row, payload, headers, database.alias)
+    return cast("OutboxMessage", _write_one(database, prepared, "raise", key))
+
+
+def _write_one(
+    database: Database, prepared: _Prepared, on_conflict: OnConflict, key: Key | None
+) -> OutboxMessage | None:
+    """Write one message, unless its key drops it, and send ``message_enqueued`` if it was written."""
+    __traceback_hide__ = True
+    row, instance = prepared
+
+    def write(row: NewMessage) -> OutboxMessage | None:
+        return instance if _insert(database, [(row, instance)], on_conflict) else None
+
+    message = write(row) if key is None else write_with_key(database, row, key, write)
+    if message is instance:
+        _send_enqueued(database, [instance])
+    return message
 
 
 def _insert(

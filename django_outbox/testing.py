@@ -33,7 +33,7 @@ from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import event_types_of, latest_version
 from django_outbox.event_types.sealing import masked_payload, sealed_members
 from django_outbox.messages import Message
-from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.models import MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.publishers import locmem
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Publisher, Receipt
 from django_outbox.publishers.local import LocalPublisher
@@ -41,6 +41,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.routing import EVENT_KINDS, Kind
 from django_outbox.signals import consumer_failed
 from django_outbox.validation import check_class, json_text, topic_of_class
+from django_outbox.waiting import was_cancelled
 
 #: How much of what was enqueued a failing assertion shows.
 _MESSAGES_SHOWN = 20
@@ -60,6 +61,11 @@ class Outbox:
     def messages(self) -> list[OutboxMessage]:
         """Every message in the table, whatever its status, in the order of enqueueing."""
         return list(self._rows().order_by("id"))
+
+    @property
+    def cancelled(self) -> list[OutboxMessage]:
+        """The messages that were cancelled or replaced. Assertions do not count them as enqueued."""
+        return [message for message in self.messages if was_cancelled(message)]
 
     def assert_enqueued(
         self,
@@ -97,6 +103,7 @@ class Outbox:
             message
             for message in enqueued
             if _is_of(message, topic, versions)
+            and not was_cancelled(message)
             and (wanted is _ANYTHING or _matches(wanted, _opened(message)))
         ]
         if not found or (count is not None and len(found) != count):
@@ -108,7 +115,7 @@ class Outbox:
         __tracebackhide__ = True
         if isinstance(topic, type):
             topic = topic_of_class(topic)
-        found = [m for m in self.messages if topic is None or m.topic == topic]
+        found = [m for m in self.messages if topic in (None, m.topic) and not was_cancelled(m)]
         if found:
             what = "Nothing" if topic is None else f"No {topic!r}"
             raise AssertionError(f"{what} should have been enqueued.\n{_listed(found)}")
@@ -173,6 +180,7 @@ class Outbox:
     def clear(self) -> None:
         """Forget what was enqueued and published so far: the table and ``locmem.outbox``."""
         self._rows().delete()
+        MessageKey.objects.using(outbox_alias()).delete()
         locmem.outbox.clear()
 
     def _leave_to_relays(self) -> bool:
@@ -419,10 +427,15 @@ def _not_enqueued(
 
 def _listed(messages: list[OutboxMessage]) -> str:
     shown = [
-        f"- {m.topic} {m.message_id}{_version_note(m)}\n{_indented(m.payload)}" for m in messages
+        f"- {m.topic} {m.message_id}{_version_note(m)}{_cancelled_note(m)}\n{_indented(m.payload)}"
+        for m in messages
     ]
     more = len(messages) - _MESSAGES_SHOWN
     return "\n".join(shown[:_MESSAGES_SHOWN] + ([f"… and {more} more"] if more > 0 else []))
+
+
+def _cancelled_note(message: OutboxMessage) -> str:
+    return f" ({message.last_error})" if was_cancelled(message) else ""
 
 
 def _version_note(message: OutboxMessage) -> str:

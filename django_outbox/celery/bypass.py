@@ -10,6 +10,7 @@ from django_outbox import observers
 from django_outbox.celery import state
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.exceptions import InvalidKey
 from django_outbox.producer import require_transaction
 from django_outbox.routing import CELERY_TASKS, fitting_topic, matches
 
@@ -53,18 +54,24 @@ def is_excluded(task: str) -> bool:
     return any(matches(each, task) for each in (_OWN_TASKS, *outbox_settings().celery.exclude))
 
 
-def reason_to_bypass(app: Any, task: str) -> Bypass | None:
+def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | None:
     """Return why a call made now bypasses the outbox, or None if it becomes a row.
 
+    A call with a key becomes a row even outside a transaction, because only a row can have a key.
+
     Raises:
+        InvalidKey: The call has a key, but the task is excluded.
         NotInTransaction: No transaction is open and ``OUTSIDE_TRANSACTION`` is ``"error"``.
     """
     if state.is_resending():
         return Bypass.RETRY
     if is_excluded(task):
+        if has_key:
+            reason = "the task is listed in OUTBOX['CELERY']['EXCLUDE']. Remove it there, or omit the key."
+            raise InvalidKey(fitting_topic(CELERY_TASKS, task), "key", reason)
         return Bypass.EXCLUDED
     alias, outside = outbox_alias(), outbox_settings().celery.outside_transaction
-    if database_for(alias).is_in_transaction or outside == "enqueue":
+    if database_for(alias).is_in_transaction or outside == "enqueue" or has_key:
         is_missing = state.is_migrating() and not state.has_outbox_table(alias)
         return Bypass.NOT_MIGRATED if is_missing else None
     if app.current_worker_task is None:

@@ -22,6 +22,7 @@ from kombu.utils import json
 
 from django_outbox.celery import compat, declarations
 from django_outbox.celery.bypass import Bypass, reason_to_bypass, report_bypass
+from django_outbox.celery.keys import KEY_OPTION, KeyedCall
 from django_outbox.cloudevents import TRACE_HEADERS
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
@@ -31,7 +32,7 @@ from django_outbox.databases.errors import lost_connection
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
-from django_outbox.exceptions import InvalidIdentifier, UnsendableMessage
+from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.observers import carried_headers
 from django_outbox.producer import insert, stored_aggregate_type, uuid7
@@ -48,7 +49,8 @@ def send_task_message(
     app: Any, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any
 ) -> Any:
     """In place of ``app.amqp.send_task_message``, which is ``send``."""
-    if reason := reason_to_bypass(app, name):
+    keyed: KeyedCall | None = options.pop(KEY_OPTION, None)
+    if reason := reason_to_bypass(app, name, has_key=keyed is not None):
         report_bypass(name, reason)
         return send(producer, name, message, **options)
     kept = _CapturingProducer(
@@ -58,12 +60,12 @@ def send_task_message(
     destination = _destination(app, kept.declared)
     database = database_for(outbox_alias())
     if database.is_in_transaction:
-        _write(database, name, message, kept, destination)
+        _write(database, name, message, kept, destination, keyed)
         return None
     is_written = False
     try:
         with database.atomic():
-            _write(database, name, message, kept, destination)
+            _write(database, name, message, kept, destination, keyed)
             is_written = True
     except DatabaseError as error:
         # A worker that has done a task calls the next one of its chain, and loses the chain where that fails.
@@ -172,11 +174,19 @@ def _write(
     message: Any,
     kept: _CapturingProducer,
     destination: Mapping[str, Any],
+    keyed: KeyedCall | None,
 ) -> None:
     __traceback_hide__ = True
     # In Celery's first protocol the body says what the headers say in the second.
     details = message.headers if "id" in message.headers else message.body
     topic, message_id = topic_of_task(task), uuid7()
+    due = _moment(details.get("eta"))
+    if due is not None and keyed is not None and getattr(keyed.key, "max_wait", None):
+        if details is not message.headers:
+            reason = "max_wait cannot shorten a countdown in Celery's protocol 1. Use protocol 2."
+            raise InvalidKey(topic, "key", reason)
+        # The relay waits for the due time. A worker would wait for the ETA, even beyond max_wait.
+        kept.message["headers"] = {**kept.message["headers"], "eta": None}
     text = json.dumps({**kept.message, "expires": details.get("expires")})
     payload: dict[str, Any] = {**destination, "call": text}
     if outbox_settings().celery.seal:
@@ -204,10 +214,15 @@ def _write(
         causation_id=current_context().causation_id,
         size=byte_length(payload_text) + byte_length(headers_text),
         kind=Kind.CELERY_TASK.value,
-        available_at=_moment(details.get("eta")),
+        available_at=due,
         is_fresh=True,
     )
-    insert(database, row, payload, headers)
+    stored = insert(database, row, payload, headers, keyed.key if keyed else None)
+    if keyed is not None and stored.key_outcome is not None:
+        if stored.kind != Kind.CELERY_TASK:
+            reason = f"is in use by a {stored.topic!r} message. Choose another name."
+            raise InvalidKey(topic, "key", reason)
+        keyed.outcome, keyed.task_id = stored.key_outcome, stored.correlation_id
 
 
 @lru_cache(maxsize=1024)

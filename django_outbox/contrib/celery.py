@@ -1,7 +1,16 @@
 """For the project's ``celery.py``: docs/howto/celery.md, docs/howto/celery-calls.md."""
 
 from django_outbox.celery.app import OutboxCelery, send_through_outbox, use_topology_queues
+from django_outbox.celery.keys import cancel_task, send_with_key
 from django_outbox.celery.receiver import install
 from django_outbox.celery.task_classes import OutboxTask
 
-__all__ = ["OutboxCelery", "OutboxTask", "install", "send_through_outbox", "use_topology_queues"]
+__all__ = [
+    "OutboxCelery",
+    "OutboxTask",
+    "cancel_task",
+    "install",
+    "send_through_outbox",
+    "send_with_key",
+    "use_topology_queues",
+]

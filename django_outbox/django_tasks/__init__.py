@@ -18,14 +18,17 @@ if django.VERSION < (6, 0):
     )
 
 from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.backends.dummy import DummyBackend
+from django.tasks.backends.immediate import ImmediateBackend
 from django.tasks.base import DEFAULT_TASK_QUEUE_NAME, Task, TaskResult
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.installation import check_app_is_installed
+from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
 
-__all__ = ["OutboxBackend", "non_atomic"]
+__all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic"]
 
 #: The publisher that runs tasks itself, and the one that takes its place in a project's tests.
 _NO_BROKER = (LOCAL_PUBLISHER, "django_outbox.publishers.locmem.LocMemPublisher")
@@ -77,12 +80,18 @@ class OutboxBackend(BaseTaskBackend):
         Raises a ``RefusedMessage`` for what could never be delivered. Nothing is written then.
         """
         __traceback_hide__ = True
+        return self._enqueue(task, args, kwargs, None).result
+
+    def _enqueue(
+        self, task: Task[P, R], args: Any, kwargs: Any, key: Key | None
+    ) -> KeyedResult[TaskResult[P, R]]:
+        __traceback_hide__ = True
         from django_outbox.django_tasks.calls import enqueue_task
 
         self.validate_task(task)
         if self._problems:
             raise ImproperlyConfiguredOutbox(" ".join(self._problems[0]))
-        return enqueue_task(self, task, args, kwargs, seal=self.seal)
+        return enqueue_task(self, task, args, kwargs, seal=self.seal, key=key)
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Report a missing entry in ``INSTALLED_APPS``, without which our other checks do not run."""
@@ -93,6 +102,33 @@ class OutboxBackend(BaseTaskBackend):
         from django_outbox.django_tasks.calls import find_result
 
         return find_result(result_id)
+
+
+def enqueue_with_key(
+    task: Task[P, R], key: Key, /, *args: P.args, **kwargs: P.kwargs
+) -> KeyedResult[TaskResult[P, R]]:
+    """Enqueue a Django task with a key, in the current transaction or else in a new one.
+
+    Django's immediate and dummy backends, which tests use, ignore the key.
+
+    :param task: The task. Use ``task.using(run_after=…)`` to delay it.
+    :param key: A ``Replace`` or a ``Unique``.
+    :param args: The task's positional arguments.
+    :param kwargs: The task's keyword arguments.
+    :returns: The ``TaskResult`` of the task that will run, and the outcome.
+    :raises ImproperlyConfiguredOutbox: The task uses the backend of another package.
+    :raises RefusedMessage: The key or the arguments cannot be used. No message was written.
+    """
+    __traceback_hide__ = True
+    backend = task.get_backend()
+    if isinstance(backend, OutboxBackend):
+        return backend._enqueue(task, args, kwargs, key)
+    if isinstance(backend, ImmediateBackend | DummyBackend):
+        return KeyedResult(task.enqueue(*args, **kwargs), KeyOutcome.NEW)
+    raise ImproperlyConfiguredOutbox(
+        f"The task {task.module_path} cannot have a key, because TASKS[{backend.alias!r}] is not"
+        " django_outbox.django_tasks.OutboxBackend. Use a backend of that class for this task."
+    )
 
 
 def non_atomic(function: F) -> F:

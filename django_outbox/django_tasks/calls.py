@@ -41,7 +41,8 @@ from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.error_details import error_traceback
-from django_outbox.exceptions import MessageInProgress, OutboxError, is_interrupt
+from django_outbox.exceptions import InvalidKey, MessageInProgress, OutboxError, is_interrupt
+from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
 from django_outbox.producer import enqueue, uuid7
@@ -65,8 +66,14 @@ CONSUMER: Final = "django-tasks"
 
 
 def enqueue_task(
-    backend: BaseTaskBackend, task: Task[P, R], args: Any, kwargs: Any, *, seal: bool
-) -> TaskResult[P, R]:
+    backend: BaseTaskBackend,
+    task: Task[P, R],
+    args: Any,
+    kwargs: Any,
+    *,
+    seal: bool,
+    key: Key | None = None,
+) -> KeyedResult[TaskResult[P, R]]:
     """Write the call: in the current transaction, or else in one of its own."""
     __traceback_hide__ = True
     given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
@@ -87,10 +94,18 @@ def enqueue_task(
             "arguments": arguments,
         }
         _task(payload)  # found here, or by no worker
-        message = enqueue(topic, payload, message_id=given_id, available_at=task.run_after)
+        message = enqueue(topic, payload, message_id=given_id, available_at=task.run_after, key=key)
+        if message.key_outcome is KeyOutcome.DROPPED:
+            if not message.topic.startswith(f"{DJANGO_TASKS}."):
+                reason = f"is in use by a {message.topic!r} message. Choose another name."
+                raise InvalidKey(topic, "key", reason)
+            waiting = _result(
+                message.message_id, message.topic, message.payload, message.created_at
+            )
+            return KeyedResult(waiting, KeyOutcome.DROPPED)
     result: TaskResult[P, R] = _result(message_id, topic, payload, message.created_at)
     signals.task_enqueued.send_robust(type(backend), task_result=result)
-    return result
+    return KeyedResult(result, message.key_outcome or KeyOutcome.NEW)
 
 
 def find_result(result_id: str) -> TaskResult[..., Any]:

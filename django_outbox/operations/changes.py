@@ -133,7 +133,6 @@ def _requeue(rows: OutboxMessageQuerySet) -> int:
         status=Status.PENDING,
         attempts=0,
         available_at=due_again,
-        leased_by="",
         unroutable_since=None,
     )
 
@@ -173,7 +172,12 @@ def _replay(rows: OutboxMessageQuerySet) -> int:
         attempts=0,
         available_at=DatabaseNow(),
         published_at=None,
-        leased_by="",
+        # cancel() and keys must be able to tell that this message has been sent before.
+        last_error=Case(
+            When(last_error="", then=Value("replayed")),
+            default=F("last_error"),
+            output_field=TextField(),
+        ),
         unroutable_since=None,
     )
 

@@ -34,6 +34,7 @@ from django_outbox.encryption.locations import (
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.models import (
     ExternalCall,
+    MessageKey,
     OutboxMessage,
     ProcessedMessage,
     RelayProcess,
@@ -70,6 +71,7 @@ class Pruned:
     responses: int = 0
     task_runs: int = 0
     relays: int = 0
+    message_keys: int = 0
     partitions: int = 0
     """Whole months of messages that were dropped, where the table is partitioned."""
     others_at_work: bool = False
@@ -238,6 +240,8 @@ def _due_rows(
                 )
             yield _DueRows(name, settled.filter(**_older_than(status, age)), archive)
         yield _DueRows("relays", RelayProcess.objects.using(alias).forgotten().order_by("id"))
+        if database_for(alias).vendor != "mongodb" and has_table(MessageKey, alias):
+            yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
     if retention.processed is not None:
         processed = ProcessedMessage.objects.using(alias).older_than(retention.processed)
         yield _DueRows("processed", processed.order_by("processed_at"))

@@ -39,6 +39,8 @@ class Command(BaseCommand):
             f" {pruned.processed} inbox rows, {pruned.external_calls} external calls,"
             f" {pruned.responses} stored responses, {pruned.task_runs} results of tasks."
         )
+        if pruned.message_keys:
+            self.stdout.write(f"{verb}: {pruned.message_keys} message keys.")
         if pruned.partitions:
             verb = "are done with" if options["dry_run"] else "were dropped"
             self.stdout.write(f"Whole months that {verb}: {pruned.partitions}.")

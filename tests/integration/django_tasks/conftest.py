@@ -20,6 +20,7 @@ if django.VERSION < (6, 0):
         "tasks.py",
         "test_isolation.py",
         "test_kafka.py",
+        "test_keys.py",
         "test_results.py",
         "test_tasks.py",
     ]

@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django.http import HttpResponse
 from django.test.utils import CaptureQueriesContext
 
-from django_outbox import enqueue
+from django_outbox import Cancellation, Unique, cancel, enqueue
 from django_outbox.amqp import from_amqp
 from django_outbox.celery.format import to_celery
 from django_outbox.consumers import consumer, process_once
@@ -217,3 +217,14 @@ def test_a_tenant_never_gets_the_stored_response_of_another(rf):
         with tenant(name):
             response = view(rf.post("/", headers={"Idempotency-Key": "same"}))
         assert response.content.decode() == name
+
+
+def test_each_tenant_has_its_own_keys_and_cancels_only_its_own_messages():
+    given = uuid4()
+    acme, beta = (enqueued(name, key=Unique("k"), message_id=given) for name in ("acme", "beta"))
+    assert acme.message_id != beta.message_id
+    with tenant("acme"):
+        assert cancel(beta) is Cancellation.NOT_FOUND
+        assert cancel(given)
+        assert cancel(key="k")
+    assert OutboxMessage.objects.pending().get() == beta

@@ -1,0 +1,113 @@
+"""The keys that can be passed to ``enqueue``, and the results of a keyed enqueue and of ``cancel``.
+
+This module can be imported before the models are loaded.
+"""
+
+from __future__ import annotations
+
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import timedelta
+from enum import StrEnum
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
+
+__all__ = ["Cancellation", "Key", "KeyOutcome", "KeyedResult", "Replace", "Unique"]
+
+_LONGEST_WAIT = timedelta(days=36_525)
+
+T = TypeVar("T")
+
+
+def check_key_name(name: object) -> None:
+    """Raise ``TypeError`` or ``ValueError`` unless the name is a string that is not empty."""
+    if not isinstance(name, str):
+        raise TypeError(f"The name of a key must be a string, not {type(name).__name__}.")
+    if not name:
+        raise ValueError("The name of a key must not be empty.")
+
+
+@dataclass(frozen=True, slots=True)
+class _Key:
+    name: str = field(repr=False)
+    _: KW_ONLY
+    max_wait: timedelta | float | None = None
+
+    def __post_init__(self) -> None:
+        check_key_name(self.name)
+        wait = self.max_wait
+        seconds = wait.total_seconds() if isinstance(wait, timedelta) else wait
+        if seconds is None:
+            return
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+            raise TypeError(
+                f"max_wait must be a timedelta or a number of seconds, not {type(wait).__name__}."
+            )
+        if not 0 < seconds <= _LONGEST_WAIT.total_seconds():
+            raise ValueError("max_wait must be more than zero and at most a hundred years.")
+
+
+@dataclass(frozen=True, slots=True)
+class Replace(_Key):
+    """A key with which a new message replaces the message that is waiting under the same name.
+
+    :param name: Any text. All topics and tasks share the names, and each tenant has its own. Only a
+        keyed hash of the name is stored.
+    :param max_wait: A ``timedelta`` or a number of seconds, counted from the first of the messages
+        that replace each other. A message is due by then at the latest, and is not replaced
+        afterwards. By default there is no limit.
+    :raises TypeError: An argument has the wrong type.
+    :raises ValueError: The name is empty, or ``max_wait`` is out of range.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Unique(_Key):
+    """A key with which a new message is dropped if a message is waiting under the same name.
+
+    :param name: Any text. All topics and tasks share the names, and each tenant has its own. Only a
+        keyed hash of the name is stored.
+    :param max_wait: A ``timedelta`` or a number of seconds, counted from the time when the waiting
+        message was enqueued. The message is due by then at the latest, and no message is dropped in
+        its favour afterwards. By default there is no limit.
+    :raises TypeError: An argument has the wrong type.
+    :raises ValueError: The name is empty, or ``max_wait`` is out of range.
+    """
+
+
+Key: TypeAlias = Replace | Unique
+
+
+class KeyOutcome(StrEnum):
+    """What happened when a message was enqueued with a key."""
+
+    NEW = "new"
+    """The message was written. The key was not in use."""
+    REPLACED = "replaced"
+    """The message was written, and the waiting message was cancelled."""
+    DROPPED = "dropped"
+    """The message was not written. The waiting message is returned instead."""
+    TOO_LATE = "too_late"
+    """The message was written. The previous message with this key was left alone, because it has
+    been attempted or has waited for ``max_wait``."""
+
+
+class KeyedResult(NamedTuple, Generic[T]):
+    """The result of enqueueing a task with a key."""
+
+    result: T
+    """The result object of the task that will run. After a drop, that is the waiting task."""
+    outcome: KeyOutcome
+    """Whether the task is new, replaced another task, or was dropped."""
+
+
+class Cancellation(StrEnum):
+    """The result of ``cancel``. Only ``CANCELLED`` is true in an ``if`` statement."""
+
+    CANCELLED = "cancelled"
+    """The message was never attempted, and will not be sent if the transaction commits."""
+    TOO_LATE = "too_late"
+    """The message has been attempted, so it may have been sent. Nothing was changed."""
+    NOT_FOUND = "not_found"
+    """There is no such message or key. The message may have been sent and then pruned."""
+
+    def __bool__(self) -> bool:
+        return self is Cancellation.CANCELLED

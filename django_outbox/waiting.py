@@ -1,0 +1,375 @@
+"""Cancel a message that is still waiting, or let a key replace it or keep it.
+
+A message is *waiting* if it was never attempted. It is either pending in the outbox, or the
+database transport has fanned it out and none of its deliveries has started.
+
+All decisions are made under row locks that last until the caller's transaction ends. Relays and
+workers cannot start a locked message. Locks are taken in one order: the key, the message, and then
+its deliveries. docs/decisions/message-keys.md gives the reasons for this design.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from enum import Enum, auto
+from typing import Any, Final
+from uuid import UUID
+
+from django.conf import settings
+from django.db import NotSupportedError
+from django.db.models import F, QuerySet
+from django.utils.crypto import salted_hmac
+
+from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases.base import NewMessage
+from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.exceptions import InvalidKey
+from django_outbox.keys import Cancellation, Key, KeyOutcome, Replace, Unique, check_key_name
+from django_outbox.models import Delivery, DeliveryStatus, MessageKey, OutboxMessage, Status
+from django_outbox.routing import Kind
+from django_outbox.tenants import TENANT_HEADER, scoped_id, sharing_tenant
+
+__all__ = ["cancel"]
+
+# These values of ``last_error`` are stored and read back, so they must not change.
+_CANCELLED: Final = "discarded: cancelled by the application"
+_REPLACED: Final = "discarded: replaced by message "
+_SALT: Final = "django_outbox.message_key"
+
+_NOT_ON_MONGODB = (
+    "An outbox on MongoDB supports neither cancel() nor keys, because MongoDB has no row locks. Let"
+    " the consumer check whether the message still applies."
+)
+
+
+class _State(Enum):
+    WAITING = auto()
+    ATTEMPTED = auto()
+    DISCARDED = auto()
+    """The message was discarded before any attempt."""
+    MISSING = auto()
+
+
+def cancel(
+    message: OutboxMessage | UUID | str | None = None, *, key: Key | str | None = None
+) -> Cancellation:
+    """Cancel a message or a Django task that has never been attempted.
+
+    The cancellation commits or rolls back with the current transaction. If no transaction is open,
+    it is committed at once. Cancelling a message twice returns ``CANCELLED`` both times.
+
+    :param message: The row that ``enqueue`` returned, its ``message_id``, or the ``id`` of a Django
+        task's result.
+    :param key: Instead of ``message``, a key or its name. The latest message that was written with
+        this key is cancelled.
+    :returns: ``Cancellation.CANCELLED``, which is true, or ``TOO_LATE`` or ``NOT_FOUND``, which are
+        false.
+    :raises TypeError: Both arguments or neither were given, or one has the wrong type.
+    :raises ValueError: The id is not a UUID, or the key is empty.
+    :raises django.db.NotSupportedError: The outbox is on MongoDB.
+    """
+    __traceback_hide__ = True
+    if (message is None) == (key is None):
+        raise TypeError("Pass either a message or key=… to cancel(), but not both.")
+    if key is None:
+        message_id = _message_id_of(message)
+        return in_transaction(lambda database: _cancel_own(database, message_id))
+    name = key.name if isinstance(key, Replace | Unique) else key
+    check_key_name(name)
+    return in_transaction(lambda database: _cancel_by_key(database, name))
+
+
+def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
+    """Run a cancellation in the caller's transaction, or in a new one if none is open."""
+    database = database_for(outbox_alias())
+    if database.vendor == "mongodb":
+        raise NotSupportedError(_NOT_ON_MONGODB)
+    with nullcontext() if database.is_in_transaction else database.atomic():
+        if not database.connection.features.has_select_for_update:
+            # SQLite locks the database at a transaction's first write, even if no row changes.
+            _keys(database).filter(pk="").update(used_at=F("used_at"))
+        return work(database)
+
+
+def _message_id_of(message: object) -> UUID:
+    if isinstance(message, OutboxMessage):
+        return message.message_id
+    if not isinstance(message, UUID | str):
+        raise TypeError(
+            f"cancel() takes an OutboxMessage or a message id, not {type(message).__name__}. For a"
+            " Django task, pass result.id. For a Celery task, use cancel_task()."
+        )
+    with suppress(ValueError):
+        return UUID(str(message))
+    raise ValueError("The message id is not a UUID. To cancel by key, call cancel(key=…).")
+
+
+def _cancel_own(database: Database, message_id: UUID) -> Cancellation:
+    """Cancel by id. In a shared outbox, a tenant can only cancel its own messages."""
+    tenant = sharing_tenant(OutboxMessage)
+    if tenant is None:
+        return cancel_message(database, message_id)
+    # The caller may know the stored id, or only the id that it passed to enqueue().
+    candidates = _messages(database).filter(
+        message_id__in=[message_id, scoped_id(message_id, tenant)]
+    )
+    for stored_id, headers in candidates.values_list("message_id", "headers"):
+        if headers.get(TENANT_HEADER) == tenant:
+            return cancel_message(database, stored_id)
+    return Cancellation.NOT_FOUND
+
+
+def _cancel_by_key(database: Database, name: str) -> Cancellation:
+    __traceback_hide__ = True
+    digests = _digests(name)
+    stored = _find_key(database, digests)
+    if stored is None or stored.message_id is None:
+        return Cancellation.NOT_FOUND
+    result = cancel_message(database, stored.message_id)
+    # The key outlives a message that is deleted as soon as it is published.
+    return Cancellation.TOO_LATE if result is Cancellation.NOT_FOUND else result
+
+
+def cancel_message(database: Database, message_id: UUID) -> Cancellation:
+    """Cancel the message with this stored id in the open transaction."""
+    state, message = _lock_if_waiting(database, message_id)
+    if message is not None:
+        _discard(database, message, _CANCELLED)
+    if state is _State.MISSING:
+        return Cancellation.NOT_FOUND
+    return Cancellation.TOO_LATE if state is _State.ATTEMPTED else Cancellation.CANCELLED
+
+
+def was_cancelled(message: OutboxMessage) -> bool:
+    """Return whether the application cancelled or replaced this message."""
+    is_discarded = message.status == Status.DISCARDED
+    return is_discarded and message.last_error.startswith((_CANCELLED, _REPLACED))
+
+
+# Keys.
+
+
+def write_with_key(
+    database: Database,
+    row: NewMessage,
+    key: Key,
+    write: Callable[[NewMessage], OutboxMessage | None],
+) -> OutboxMessage | None:
+    """Apply the key to a valid row, in the open transaction.
+
+    ``write`` inserts the row. If it returns None or raises, the waiting message is left unchanged.
+    Returns the new message, or the waiting one after a drop, with ``key_outcome`` set.
+    """
+    __traceback_hide__ = True
+    _check_key(database, row, key)
+    stored = _lock_key(database, key.name)
+    outcome, waiting = _decide(database, stored, key)
+    message: OutboxMessage | None
+    if waiting is not None and outcome is KeyOutcome.DROPPED:
+        message = _messages(database).select_for_update().get(pk=waiting.pk)
+    else:
+        if waiting is None:
+            stored.waiting_since = stored.used_at
+        message = write(_due_within_max_wait(database, row, stored, key))
+        if message is None:
+            return None
+        if waiting is not None:
+            _discard(database, waiting, f"{_REPLACED}{message.message_id}")
+        stored.message_id = message.message_id
+        stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
+    message.key_outcome = outcome
+    return message
+
+
+def _check_key(database: Database, row: NewMessage, key: object) -> None:
+    if not isinstance(key, Replace | Unique):
+        reason = (
+            f"must be Replace(name) or Unique(name), not {type(key).__name__}. To keep messages in"
+            " order or in one partition, pass aggregate=… instead."
+        )
+    elif database.vendor == "mongodb":
+        reason = _NOT_ON_MONGODB
+    elif row.kind == Kind.DEBEZIUM:
+        reason = (
+            "Debezium publishes this topic immediately, so its messages never wait. Remove the key,"
+            " or set 'published_by': 'relay' in the topic's route."
+        )
+    else:
+        return
+    raise InvalidKey(row.topic, "key", reason)
+
+
+def _decide(
+    database: Database, stored: MessageKey, key: Key
+) -> tuple[KeyOutcome, OutboxMessage | None]:
+    """Return the outcome, and the locked message if one is to be replaced or kept."""
+    if stored.message_id is None:
+        return KeyOutcome.NEW, None
+    if _is_overdue(database, stored, key):
+        # It is not even locked, so that a stream of transactions cannot keep relays away from it.
+        return KeyOutcome.TOO_LATE, None
+    state, waiting = _lock_if_waiting(database, stored.message_id)
+    if state is _State.WAITING:
+        return KeyOutcome.REPLACED if isinstance(key, Replace) else KeyOutcome.DROPPED, waiting
+    return KeyOutcome.NEW if state is _State.DISCARDED else KeyOutcome.TOO_LATE, None
+
+
+def _remaining_wait(database: Database, stored: MessageKey, key: Key) -> timedelta | None:
+    """Return how much of ``max_wait`` is left, or None if the key has no limit."""
+    if key.max_wait is None:
+        return None
+    most = key.max_wait if isinstance(key.max_wait, timedelta) else timedelta(seconds=key.max_wait)
+    since = as_moment(stored.waiting_since, database.connection)
+    return since + most - as_moment(stored.used_at, database.connection)
+
+
+def _is_overdue(database: Database, stored: MessageKey, key: Key) -> bool:
+    """Return whether ``max_wait`` has passed, and the key's message is due or was attempted."""
+    remaining = _remaining_wait(database, stored, key)
+    if stored.message_id is None or remaining is None or remaining > timedelta(0):
+        return False
+    due = _messages(database).filter(message_id=stored.message_id, available_at__lte=DatabaseNow())
+    return due.exclude(status=Status.DISCARDED).exists()
+
+
+def _due_within_max_wait(
+    database: Database, row: NewMessage, stored: MessageKey, key: Key
+) -> NewMessage:
+    remaining = _remaining_wait(database, stored, key)
+    if remaining is None:
+        return row
+    now = as_moment(stored.used_at, database.connection)
+    wanted = row.available_at or now + row.delay
+    return row._replace(available_at=min(wanted, now + remaining), delay=timedelta(0))
+
+
+def _digests(name: str) -> list[str]:
+    """Return the key's digest under ``SECRET_KEY``, followed by those under the fallback secrets."""
+    __traceback_hide__ = True
+    value = json.dumps([sharing_tenant(OutboxMessage), name])
+    secrets = dict.fromkeys([settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS])
+    return [
+        salted_hmac(_SALT, value, secret, algorithm="sha256").hexdigest()[:32] for secret in secrets
+    ]
+
+
+def _find_key(database: Database, digests: list[str]) -> MessageKey | None:
+    """Lock and return the first of these keys that exists."""
+    locked = _keys(database).select_for_update()
+    return next((stored for digest in digests for stored in locked.filter(pk=digest)), None)
+
+
+def _lock_key(database: Database, name: str) -> MessageKey:
+    """Lock the key's row, creating it if necessary. Its ``used_at`` is the current time."""
+    __traceback_hide__ = True
+    digest, *older = _digests(name)
+    names_target = database.connection.features.supports_update_conflicts_with_target
+    now: Any = DatabaseNow()
+    _keys(database).bulk_create(
+        [MessageKey(digest=digest, waiting_since=now, used_at=now)],
+        update_conflicts=True,
+        update_fields=["used_at"],
+        unique_fields=["digest"] if names_target else None,
+    )
+    stored = _keys(database).select_for_update().get(pk=digest)
+    if stored.message_id is None and (previous := _find_key(database, older)):
+        stored.message_id, stored.waiting_since = previous.message_id, previous.waiting_since
+        stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
+    return stored
+
+
+# The state of a message.
+
+
+class _NoLongerWaiting(Exception):
+    """Rolls back the savepoint in which a message was locked."""
+
+
+def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, OutboxMessage | None]:
+    """Return the message's state. If it is waiting, lock it and its deliveries and return it too."""
+    rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
+    # Read without a lock first: a lock on a message in flight would delay its relay or worker.
+    state, seen = _read_state(database, rows, lock=False)
+    if state in (_State.ATTEMPTED, _State.DISCARDED):
+        return state, None
+    # A message that is missing from a snapshot on MySQL may still be found by a locking read.
+    if seen is not None:
+        rows = rows.filter(pk=seen.pk)
+    # If a claim came first after all, the rollback releases our locks on PostgreSQL.
+    with suppress(_NoLongerWaiting), database.savepoint():
+        state, message = _read_state(database, rows, lock=True)
+        if state is _State.WAITING:
+            return state, message
+        raise _NoLongerWaiting
+    return state, None
+
+
+def _read_state(
+    database: Database, rows: QuerySet[OutboxMessage], *, lock: bool
+) -> tuple[_State, OutboxMessage | None]:
+    message = next(iter(rows.select_for_update() if lock else rows), None)
+    if message is None:
+        return _State.MISSING, None
+    if was_cancelled(message):
+        return _State.DISCARDED, message
+    # ``attempts`` alone proves nothing: a release, an outage and a requeue can all reset it. But
+    # every claim leaves ``leased_by`` behind, and every failure or replay leaves ``last_error``.
+    is_unclaimed = message.attempts == 0 and not message.leased_by
+    if message.status == Status.PENDING:
+        is_waiting = is_unclaimed and not message.last_error
+    elif message.status == Status.PUBLISHED:
+        is_waiting = _has_only_waiting_deliveries(database, message, lock=lock)
+    elif message.status == Status.DISCARDED and is_unclaimed and _is_only_a_reason(message):
+        return _State.DISCARDED, message
+    else:
+        is_waiting = False
+    return _State.WAITING if is_waiting else _State.ATTEMPTED, message
+
+
+def _is_only_a_reason(message: OutboxMessage) -> bool:
+    """Return whether ``last_error`` holds nothing but an operator's reason for discarding."""
+    return not message.last_error or message.last_error.startswith("discarded: ")
+
+
+def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, lock: bool) -> bool:
+    """Return whether the message's only attempt was a fan-out, and no delivery has started."""
+    if message.attempts != 1 or message.last_error or message.published_at is None:
+        return False
+    rows = Delivery.objects.using(database.alias).filter(message_id=message.message_id)
+    deliveries = list(rows.select_for_update() if lock else rows)
+    return bool(deliveries) and all(
+        each.status in (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
+        and each.started_at is None
+        and each.last_attempted_at is None
+        # A later delivery comes from a replay of a message that was sent in some other way.
+        and each.created_at <= message.published_at
+        for each in deliveries
+    )
+
+
+def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
+    """Discard a locked, waiting message and its deliveries. Their retention starts now."""
+    if message.status == Status.PUBLISHED:
+        # Without its lease token, a worker that has claimed the delivery can no longer start it.
+        Delivery.objects.using(database.alias).filter(message_id=message.message_id).update(
+            status=DeliveryStatus.DISCARDED,
+            finished_at=DatabaseNow(),
+            last_error=reason,
+            lease_token=None,
+            lease_expires_at=None,
+            may_unblock=message.aggregate_id != "",
+        )
+    _messages(database).filter(pk=message.pk).update(
+        status=Status.DISCARDED, available_at=DatabaseNow(), published_at=None, last_error=reason
+    )
+
+
+def _messages(database: Database) -> QuerySet[OutboxMessage]:
+    return OutboxMessage.objects.using(database.alias)
+
+
+def _keys(database: Database) -> QuerySet[MessageKey]:
+    return MessageKey.objects.using(database.alias)

@@ -1,0 +1,105 @@
+"""Keys and cancel(): arguments, privacy, unsupported setups and the test fixture."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.db import NotSupportedError, connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_outbox import Cancellation, KeyOutcome, Replace, Unique, cancel, enqueue
+from django_outbox.exceptions import InvalidKey
+from django_outbox.models import OutboxMessage
+from django_outbox.signals import message_enqueued
+from django_outbox.testing import Outbox
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+def put(key, number=0):
+    with transaction.atomic():
+        return enqueue("invoice.changed", {"number": number}, key=key)
+
+
+@pytest.mark.parametrize("max_wait", [0, -1, float("nan"), float("inf"), timedelta.max, "5", True])
+def test_a_bad_max_wait_is_refused(max_wait):
+    with pytest.raises((TypeError, ValueError), match="max_wait"):
+        Replace("k", max_wait=max_wait)
+
+
+def test_bad_arguments_are_refused():
+    for call in (cancel, lambda: cancel("x", key="k"), lambda: cancel(7), lambda: Unique(7)):
+        with pytest.raises(TypeError):
+            call()
+    with pytest.raises(ValueError, match="UUID"):
+        cancel("reminder:7")
+    with pytest.raises(InvalidKey):
+        put("a plain string")
+    assert not OutboxMessage.objects.exists()
+
+
+def test_only_a_successful_cancellation_is_true():
+    assert [each for each in Cancellation if each] == [Cancellation.CANCELLED]
+
+
+def test_the_name_of_a_key_never_reaches_the_database():
+    key = Unique("ada@example.com \0 \ud800" * 100)
+    with CaptureQueriesContext(connection) as queries:
+        put(key)
+        assert cancel(key=key)
+    assert "example.com" not in repr([*queries, key])
+
+
+def test_keys_survive_a_rotation_of_the_secret_key(settings):
+    first, _ = put(Unique("a")), put(Unique("b"))
+    settings.SECRET_KEY_FALLBACKS, settings.SECRET_KEY = [settings.SECRET_KEY], "another"
+    assert put(Unique("a")).message_id == first.message_id
+    assert cancel(key="b")
+    settings.SECRET_KEY_FALLBACKS = []
+    assert put(Unique("a")).key_outcome is KeyOutcome.DROPPED
+
+
+def test_a_dropped_message_is_not_announced():
+    seen = []
+
+    def receiver(messages, **kwargs):
+        seen.extend(each.payload["number"] for each in messages)
+
+    message_enqueued.connect(receiver)
+    try:
+        put(Unique("k"), 1), put(Unique("k"), 2), put(Replace("k"), 3)
+    finally:
+        message_enqueued.disconnect(receiver)
+    assert seen == [1, 3]
+
+
+def test_a_debezium_route_refuses_keys_and_is_too_late_to_cancel(outbox_settings):
+    outbox_settings(ROUTES=[("#", {"published_by": "debezium"})])
+    with pytest.raises(InvalidKey, match="Debezium"):
+        put(Replace("k"))
+    assert cancel(put(None)) is Cancellation.TOO_LATE
+
+
+@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+def test_mongodb_is_refused(database):
+    with database.atomic():
+        with pytest.raises(InvalidKey, match="MongoDB"):
+            enqueue("invoice.changed", {}, key=Unique("k"))
+        message = enqueue("invoice.changed", {})
+    with pytest.raises(NotSupportedError, match="MongoDB"):
+        cancel(message)
+    Outbox().clear()
+
+
+def test_the_fixture_does_not_count_cancelled_messages_as_enqueued():
+    outbox = Outbox()
+    first, second = put(Replace("k"), 1), put(Replace("k"), 2)
+    assert outbox.assert_enqueued("invoice.changed", count=1) == second
+    with pytest.raises(AssertionError, match=f"{first.message_id} .*{second.message_id}"):
+        outbox.assert_enqueued("invoice.changed", {"number": 1})
+    cancel(second)
+    outbox.assert_nothing_enqueued()
+    assert outbox.cancelled == [first, second]
+    outbox.clear()
+    assert put(Replace("k")).key_outcome is KeyOutcome.NEW
