@@ -211,8 +211,6 @@ def _extra(event: str, consumer: Consumer, message: Message, **more: str) -> dic
 
 #: How long a message waits while another worker may be at it.
 _ASK_AGAIN: Final = timedelta(seconds=5)
-#: The result of an attempt that killed its worker.
-PROCESS_ENDED: Final = Failed(Failure.RAISED, "its worker's process ended")
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,7 +253,7 @@ class AttemptRecord:
             return attempt, Processed.DUPLICATE
         if not self.is_kept:
             self._delete()
-        return attempt, PROCESS_ENDED
+        return attempt, Failed(Failure.RAISED, "its worker's process ended")
 
     @contextmanager
     def recorded(self, attempt: int) -> Iterator[None]:
