@@ -23,13 +23,14 @@ from django.db import NotSupportedError
 from django.db.models import F, QuerySet
 from django.utils.crypto import salted_hmac
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.exceptions import InvalidKey
 from django_outbox.keys import Cancellation, Key, KeyOutcome, Replace, Unique, check_key_name
 from django_outbox.models import Delivery, DeliveryStatus, MessageKey, OutboxMessage, Status
-from django_outbox.routing import Kind
+from django_outbox.routing import Kind, Ordering
 from django_outbox.tenants import TENANT_HEADER, scoped_id, sharing_tenant
 
 __all__ = ["cancel"]
@@ -300,11 +301,19 @@ def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, Outb
         rows = rows.filter(pk=seen.pk)
     # If a claim came first after all, the rollback releases our locks on PostgreSQL.
     with suppress(_NoLongerWaiting), database.savepoint():
+        if seen is not None and _is_ordered_by_relays(seen):
+            database.announce_held_rows()
         state, message = _read_state(database, rows, lock=True)
         if state is _State.WAITING:
             return state, message
         raise _NoLongerWaiting
     return state, None
+
+
+def _is_ordered_by_relays(message: OutboxMessage) -> bool:
+    unordered = outbox_settings().routes.topics_by_ordering(Ordering.NONE)
+    is_ordered = message.aggregate_id != "" and message.topic not in unordered
+    return is_ordered and message.status == Status.PENDING
 
 
 def _read_state(

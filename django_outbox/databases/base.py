@@ -597,6 +597,13 @@ class Database(ABC):
         with self.transaction() as cursor:
             yield cursor
 
+    def announce_held_rows(self) -> None:  # noqa: B027 - only PostgreSQL's claim has to be told
+        """Tell relays that the open transaction is about to lock a pending, ordered message.
+
+        Until the transaction ends, a claim that skips a locked message also skips the later
+        messages of its aggregate. Other aggregates are not affected.
+        """
+
     def walk_indexes(self, cursor: CursorWrapper) -> None:  # noqa: B027 - most need not be told
         """Have the rest of the transaction read tables in the order of their indexes, whatever the
         statistics say, which are of a time when the table looked different: a queue's always are."""

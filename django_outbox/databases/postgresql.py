@@ -201,12 +201,38 @@ due AS MATERIALIZED (
     LIMIT {rows}
     FOR UPDATE SKIP LOCKED
 )"""
+#: The number of the advisory lock that ``announce_held_rows`` takes (see ``lock_key``).
+HELD_ROWS_LOCK = 16
+# A transaction that cancels a message or uses its key locks the row, and may leave it pending. The
+# later rows of its aggregate must wait as well. ``skipped`` finds such rows: earlier ones that are
+# not in ``due`` and that somebody has locked (xmax). It is computed only while a transaction has
+# called ``announce_held_rows``. The range on the aggregate id makes it use the index of fresh rows.
 _TAKEN = """
+skipped AS MATERIALIZED (
+    SELECT earlier.* FROM (
+        SELECT aggregate_type, aggregate_id, max(available_at) AS latest FROM due
+        WHERE current_setting('django_outbox.rows_are_held', TRUE) = 'true' AND aggregate_id <> ''
+        GROUP BY aggregate_type, aggregate_id
+    ) AS wanted, LATERAL (
+        SELECT aggregate_type, aggregate_id, available_at, id FROM {table}
+        WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
+            AND aggregate_id BETWEEN wanted.aggregate_id AND wanted.aggregate_id
+            AND aggregate_type = wanted.aggregate_type AND available_at <= wanted.latest
+            AND xmax <> '0' AND id <> ALL(ARRAY(SELECT id FROM due))
+        ORDER BY aggregate_id, available_at
+        OFFSET 0
+    ) AS earlier
+),
 taken AS (
     SELECT id FROM (
         SELECT id, size,
             sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
         FROM due
+        WHERE attempts > 0 OR NOT EXISTS (
+            SELECT FROM skipped
+            WHERE (skipped.aggregate_type, skipped.aggregate_id) = (due.aggregate_type, due.aggregate_id)
+                AND (skipped.available_at, skipped.id) < (due.available_at, due.id)
+        )
     ) AS summed
     WHERE running <= %s OR running = size
 )"""
@@ -551,6 +577,9 @@ class PostgreSQL(Database):
             calls.append(_CLAIM_SETTINGS.format(max_wait=CLAIM_LOCK_TIMEOUT))
         if not limits.unordered.is_everything:
             calls.append(self._claim_lock)
+            # If the claim gets this lock, no transaction holds a row or can start to hold one.
+            is_held = f"NOT pg_try_advisory_xact_lock({lock_key(self._oid(), HELD_ROWS_LOCK)})"
+            calls.append(f"set_config('django_outbox.rows_are_held', ({is_held})::text, TRUE)")
         return [f"SELECT {', '.join(calls)}"] if calls else []
 
     @property
@@ -629,6 +658,11 @@ class PostgreSQL(Database):
         with connection.cursor() as cursor:
             cursor.execute(_NOTICE_LOST_CLIENT, [connection.connection.info.backend_pid])
         self._watched.add(connection.connection)
+
+    def announce_held_rows(self) -> None:
+        key = lock_key(self._oid(), HELD_ROWS_LOCK)
+        with self.connection.cursor() as cursor:
+            cursor.execute(f"SELECT pg_advisory_xact_lock_shared({key})")
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:
         cursor.execute(_WALK_INDEXES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from uuid import uuid4
 
@@ -171,6 +172,33 @@ def test_an_overdue_message_is_neither_replaced_nor_locked(database, kind):
     assert second.key_outcome is KeyOutcome.TOO_LATE
     assert (taken if database.vendor != "sqlite" else take(database)) == ["a"]
     assert put("c", key).key_outcome in (KeyOutcome.REPLACED, KeyOutcome.DROPPED)
+
+
+HOLDERS = {
+    "drop": (lambda: put("x", Unique("k")), True),
+    "cancel, rolled back": (lambda: cancel(key="k"), False),
+    "replace, rolled back": (lambda: put("x", Replace("k")), False),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("uses_cursor", [False, True])
+def test_a_held_message_neither_starts_nor_is_overtaken(database, holder, uses_cursor):
+    start = put("a1", aggregate=("t", "a")).available_at
+    put("a2", Unique("k"), aggregate=("t", "a"))
+    put("a3", aggregate=("t", "a"))
+    put("b1", aggregate=("t", "b"))
+    limits = replace(LIMITS, due_since=start) if uses_cursor else LIMITS
+    work, commits = HOLDERS[holder]
+    with uncommitted(work, commits=commits):
+        taken = take_meanwhile(database, limits)
+    if database.vendor == "sqlite":
+        assert take(database) == ["a1", "a2", "a3", "b1"]
+        return
+    assert taken == ["a1", "b1"]
+    first = OutboxMessage.objects.order_by("id").first()
+    database.settle(first.lease_token, {first.pk: Published()})
+    assert take(database) == ["a2", "a3"]
 
 
 @pytest.mark.parametrize(
