@@ -16,6 +16,7 @@ from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT, OPTIONS
 
 ROOT = Path(__file__).parents[2]
 HOWTO = (ROOT / "docs/howto/rabbitmq.md").read_text("utf-8")
+OPERATE = (ROOT / "docs/howto/operate-rabbitmq.md").read_text("utf-8")
 WIRE = (ROOT / "docs/reference/wire-format.md").read_text("utf-8")
 OF_PUBLISHER = HOWTO.partition("### Options")[2].partition("\n#")[0]
 ROWS = dict(re.findall(r"^\| `([A-Z_]+)` \| ([^|]+) \|", OF_PUBLISHER, re.MULTILINE))
@@ -40,7 +41,7 @@ def test_the_longest_publish_is_the_one_that_is_promised():
 
 
 def test_the_urls_shown_can_be_read():
-    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", HOWTO)
+    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", HOWTO + OPERATE)
     assert len(shown) >= 3
     for url in shown:
         assert read_connection_options({"URL": url.replace(":port", "")}, "X")[1] == [], url
