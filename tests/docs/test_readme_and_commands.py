@@ -63,7 +63,7 @@ def test_the_settings_in_the_readme_are_valid(
 ) -> None:
     monkeypatch.setenv("OUTBOX_BROKER_URL", "amqp://guest:guest@localhost/%2F")
     shown: dict[str, Any] = {}
-    exec(PYTHON[0], shown)
+    exec(PYTHON[1], shown)
     settings.OUTBOX = shown["OUTBOX"]
     assert shown["INSTALLED_APPS"] == ["django_outbox"]
     assert settings_problems() == []
@@ -74,8 +74,7 @@ def test_the_code_in_the_readme_works(database: Database) -> None:
     invoice.total = Decimal(120)  # type: ignore[attr-defined]
     shown: dict[str, Any] = {"Entry": LedgerEntry}
     with isolated_registry():
-        exec(PYTHON[1], shown)
-        exec(PYTHON[2], shown)
+        exec(PYTHON[0], shown)
         shown["issue_invoice"](invoice)
         Outbox().assert_enqueued("invoice.issued", {"invoice_id": invoice.pk, "total": "120"})
         Outbox().drain()

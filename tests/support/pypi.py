@@ -13,7 +13,12 @@ from pathlib import Path
 
 from tests.support.services import do_without
 
-DJANGO_CELERY_OUTBOX = ("django-celery-outbox==0.4.3", "datadog==0.56.0", "structlog==26.1.0")
+DJANGO_CELERY_OUTBOX = (
+    "django-celery-outbox==0.4.3",
+    "datadog==0.56.0",
+    "structlog==26.1.0",
+    "sentry-sdk==2.75.0",  # django-celery-outbox does not work with version 3
+)
 _HOME = Path(tempfile.gettempdir()) / "outbox_test_pypi"
 
 
