@@ -1,4 +1,4 @@
-"""Transactional outbox, idempotent inbox and sealed personal data for Django.
+"""A transactional outbox, an idempotent inbox and encrypted personal data for Django.
 
 The public names are imported on first use (PEP 562), so that Django can load this package as an app
 before its models are ready.

@@ -1,7 +1,8 @@
-"""The correlation id, causation id and consumer of the code that runs.
+"""The correlation id, causation id and consumer name of the code that is currently running.
 
-The inbox sets them around a handler. ``enqueue`` reads them, so that events which an event causes carry its
-correlation id on and name it as their cause; a logging filter shows them.
+The inbox sets them while a handler runs. ``enqueue`` reads them, so an event that a handler
+enqueues has the same correlation id as the message being handled, and names that message as its
+cause. A logging filter adds them to log records.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
 
-#: Bytes of an AMQP short string, and characters of the columns for ids.
+#: The limit for an id: in bytes for an AMQP short string, and in characters for our columns.
 LONGEST_ID: Final = 255
-#: Control characters, which CloudEvents forbids in strings, and halves of surrogate pairs.
+#: Control characters, which CloudEvents forbids in strings, and unpaired surrogates.
 _UNFIT: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 @dataclass(frozen=True, slots=True)
 class HandlingContext:
-    """The ids under which work is done. Empty strings where nothing is known."""
+    """The ids of the work in progress. An attribute is an empty string if it is unknown."""
 
     correlation_id: str = ""
     causation_id: str = ""
@@ -34,7 +35,11 @@ _current: ContextVar[HandlingContext] = ContextVar("django_outbox_context", defa
 
 
 def current_context() -> HandlingContext:
-    """The context of the code that calls; an empty one outside of any handling."""
+    """Return the correlation id, causation id and consumer name of the calling code.
+
+    :returns: A ``HandlingContext``. Outside a handler and outside a ``context()`` block, its
+        attributes are empty strings.
+    """
     return _current.get()
 
 
@@ -42,9 +47,16 @@ def current_context() -> HandlingContext:
 def context(
     *, correlation_id: str = "", causation_id: str = "", consumer: str = ""
 ) -> Iterator[HandlingContext]:
-    """Work done inside carries these ids; nested contexts replace the outer one while they last.
+    """Set the ids for the events that are enqueued and the records that are logged in a block.
 
-    An id that an event could not carry, as a client may send one, is carried as ``fitted`` makes it.
+    A nested block replaces all values of the outer block until it ends. An id that is too long or
+    contains control characters is shortened or cleaned and gets a hash appended, so you can pass an
+    id that a client sent.
+
+    :param correlation_id: The id that connects all work caused by one request.
+    :param causation_id: The id of the message or request that caused this work.
+    :param consumer: The name of the consumer that is running, if any.
+    :returns: A context manager that yields the new ``HandlingContext``.
     """
     entered = HandlingContext(
         fitted(str(correlation_id)) if correlation_id else "",
@@ -59,10 +71,11 @@ def context(
 
 
 def fitted(text: str, characters: int = LONGEST_ID) -> str:
-    """An id that came from outside, in a form that every row, header and log line can hold.
+    """Return an external id in a form that is valid in every column, header and log line.
 
-    Nearly always the text itself. Else its beginning and a digest of the whole: equal ids stay equal,
-    so that a chain stays one chain, and different ids stay different.
+    Usually that is the text itself. If the text is too long or contains invalid characters, the
+    result is its beginning followed by a hash of the whole text. Equal ids therefore stay equal,
+    and different ids stay different.
     """
     if text.isascii() and text.isprintable() and len(text) <= characters:
         return text

@@ -1,7 +1,7 @@
-"""Every error that django_outbox raises on purpose: one class a cause.
+"""The exceptions of django_outbox. Each cause has its own class.
 
-Their texts name the setting, the field or the topic that is wrong and say what to do. None holds a
-value from a payload.
+An error message names the setting, field or topic that is wrong and says how to fix it. It never
+contains a value from a payload.
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ from uuid import UUID
 
 
 class OutboxError(Exception):
-    """The root of all errors of this package."""
+    """The base class of this package's exceptions."""
 
 
 class ImproperlyConfiguredOutbox(OutboxError):
-    """A setting is wrong; nothing was started. The text names the key and what it should be."""
+    """A setting is invalid, so nothing was started. The message names the setting and the fix."""
 
 
 class NotInTransaction(OutboxError):
-    """``enqueue`` was called where no transaction is open. Nothing was written.
+    """``enqueue`` was called outside a transaction. Nothing was written.
 
-    The row must be written in the transaction of the business change, or one of the two can exist
-    without the other.
+    The event must be written in the same transaction as the business change. Otherwise a crash
+    could leave one without the other.
     """
 
     def __init__(
         self, topic: str, alias: str, *, in_on_commit: bool, atomic: str = "transaction.atomic()"
     ) -> None:
         where = (
-            "from an on_commit callback: the business transaction has already ended there, so a"
-            " crash between the two would lose the event. Call enqueue before the block ends"
+            "from an on_commit callback: the transaction has already been committed, so a crash"
+            " at this point would lose the event. Call enqueue inside the atomic block"
             if in_on_commit
             else f"in autocommit mode. Wrap the business change and enqueue in one {atomic}"
         )
@@ -38,10 +38,10 @@ class NotInTransaction(OutboxError):
 
 
 class RefusedMessage(OutboxError):
-    """A message that can never be delivered as it is. Nothing was written, the transaction is intact."""
+    """The message is invalid. Nothing was written, and the transaction can continue."""
 
     position: int | None = None
-    """Which of the events given to ``enqueue_many`` it is, from 0."""
+    """The index of the refused event among those passed to ``enqueue_many``, starting at 0."""
 
     def __init__(self, topic: str, field: str, reason: str) -> None:
         super().__init__(f"{topic!r}: {field}: {reason}")
@@ -54,7 +54,7 @@ class RefusedMessage(OutboxError):
 
 
 class UnknownTopic(RefusedMessage):
-    """``REQUIRE_EVENT_TYPES`` is on and nobody registered this topic."""
+    """No event type is registered for the class, or for the topic under ``REQUIRE_EVENT_TYPES``."""
 
 
 class NoRoute(RefusedMessage):
@@ -62,44 +62,47 @@ class NoRoute(RefusedMessage):
 
 
 class InvalidTopic(RefusedMessage):
-    """The topic is empty, too long for AMQP, or is not words separated by dots."""
+    """The topic is empty, is too long for AMQP, or does not consist of words separated by dots."""
 
 
 class InvalidIdentifier(RefusedMessage):
-    """An aggregate, correlation or causation id that does not fit its column or AMQP."""
+    """An aggregate, a correlation id or a causation id is invalid, for example too long."""
 
 
 class InvalidSchemaVersion(RefusedMessage):
-    """No whole number from 1 to 32,767, or not registered for a topic that has event types."""
+    """The version is not an integer from 1 to 32,767, or is not registered for the topic."""
 
 
 class InvalidSequence(RefusedMessage):
-    """The sequence is no whole number from 0 to 2^63 - 1."""
+    """The sequence is not an integer from 0 to 2^63 - 1."""
 
 
 class InvalidMessageId(RefusedMessage):
-    """The message id is no UUID, or is the nil UUID."""
+    """The message id is not a UUID, or is the nil UUID."""
 
 
 class DuplicateMessageId(RefusedMessage):
-    """This message id is already in the outbox. Nothing was written, the transaction is intact."""
+    """The message id is already in the outbox. Nothing was written; the transaction can continue."""
 
     def __init__(self, topic: str, message_id: UUID) -> None:
         super().__init__(
             topic,
             "message_id",
-            f"{message_id} is already in the outbox. A message id names one event for ever; pass"
-            ' on_conflict="ignore" where enqueueing the same event again is expected.',
+            f"{message_id} is already in the outbox. Each event needs its own message id. If you"
+            ' expect to enqueue the same event again, pass on_conflict="ignore".',
         )
         self.message_id = message_id
 
 
 class InvalidPayload(RefusedMessage):
-    """The payload is not JSON, or does not fit its schema. The text never holds a value."""
+    """The payload cannot be stored as JSON, or does not match its schema.
+
+    The error message never contains a value from the payload.
+    """
 
 
 class InvalidHeader(RefusedMessage):
-    """A header that AMQP cannot carry, or whose name belongs to the wire format."""
+    """A header cannot be sent over AMQP, or its name is reserved by the wire format."""
 
 
 class InvalidSchedule(RefusedMessage):
@@ -111,7 +114,7 @@ class InvalidKey(RefusedMessage):
 
 
 class MessageTooLarge(RefusedMessage):
-    """The message would not fit through the broker. Nothing was written.
+    """The message exceeds ``MAX_MESSAGE_BYTES``. Nothing was written.
 
     If the payload is far above the limit, ``size`` is a lower bound.
     """
@@ -122,16 +125,16 @@ class MessageTooLarge(RefusedMessage):
             topic,
             "payload",
             f"{has} {size:,} bytes, but the limit is {limit:,}. Store the document elsewhere and send"
-            " its address, or raise OUTBOX['MAX_MESSAGE_BYTES'].",
+            " its URL, or raise OUTBOX['MAX_MESSAGE_BYTES'].",
         )
         self.size = size
         self.limit = limit
 
 
 class MalformedMessage(OutboxError):
-    """A received message that cannot be read: it was not handled, and no retry will help.
+    """A received message cannot be read. It was not handled, and retrying will not help.
 
-    The text names the part that is wrong (an attribute, a property, the body), never its value.
+    The error message names the attribute, property or body that is invalid, but never its value.
     """
 
     def __init__(self, part: str, problem: str) -> None:
@@ -140,20 +143,20 @@ class MalformedMessage(OutboxError):
 
 
 class UnknownSchemaVersion(MalformedMessage):
-    """A received message in a version that nothing here can read: it was not handled."""
+    """A received message has a schema version that this project cannot read. It was not handled."""
 
     def __init__(self, topic: str, version: int, newest: int) -> None:
         super().__init__(
             f"schema version {version} of {topic!r}",
-            f"is not known here, where version {newest} is the newest, and no upcaster leads on"
-            " from it",
+            f"is not known here. The newest known version is {newest}, and no upcaster converts"
+            f" version {version}. Register that version or an upcaster for it",
         )
 
 
 class InvalidReceivedPayload(MalformedMessage):
-    """A received payload that breaks its schema, or whose sealed members do not open.
+    """A received payload does not match its schema, or one of its fields cannot be decrypted.
 
-    It was not handled. The text names paths, keywords and keys, never a value.
+    The message was not handled. The error names paths, schema keywords and key ids, but no values.
     """
 
     def __init__(self, topic: str, version: int, reason: str) -> None:
@@ -161,7 +164,7 @@ class InvalidReceivedPayload(MalformedMessage):
 
 
 class UnknownConsumer(OutboxError):
-    """Nobody declared a consumer of this name. Nothing was handled."""
+    """No consumer with this name is declared. Nothing was handled."""
 
     def __init__(self, name: str, known: list[str]) -> None:
         declared = ", ".join(map(repr, known)) or "none"
@@ -172,10 +175,12 @@ class UnknownConsumer(OutboxError):
 
 
 class RejectMessage(OutboxError):
-    """Raise it in a handler when no retry will help: the message goes to the dead-letter queue.
+    """Raise this in a handler to dead-letter the message, because retrying will not help.
 
-    The effect is rolled back. The reason travels with the message and is logged: name the rule
-    that was broken, never a value.
+    The handler's database changes are rolled back.
+
+    :param reason: The rule that the message breaks. It is logged and stored with the dead letter,
+        so do not include personal data.
     """
 
     def __init__(self, reason: str) -> None:
@@ -184,10 +189,13 @@ class RejectMessage(OutboxError):
 
 
 class PostponeMessage(OutboxError):
-    """Raise it in a handler when it is too early: the message comes again after ``delay``.
+    """Raise this in a handler to have the message redelivered later.
 
-    The effect is rolled back and no attempt is charged, so it is for what is sure to end. The
-    reason is logged: never a value.
+    The handler's database changes are rolled back. No attempt is counted, so a message can be
+    postponed forever. Use it only for a condition that is certain to end.
+
+    :param delay: How long to wait before the message is redelivered.
+    :param reason: Why it is too early. It is logged, so do not include personal data.
     """
 
     def __init__(self, delay: timedelta, reason: str) -> None:
@@ -197,35 +205,35 @@ class PostponeMessage(OutboxError):
 
 
 class MessageInProgress(PostponeMessage):
-    """Another worker has the message, or one of its aggregate, in a transaction that does not end.
+    """Another worker's open transaction holds this message, or another one of its aggregate.
 
-    It was waited for a few seconds. The handler was not called, and no attempt is charged: the message
-    comes again, by when the other has committed, or the database has ended its transaction.
+    This worker waited for a few seconds. It did not call the handler, and no attempt is counted.
+    The message is redelivered later, when the other transaction has probably ended.
     """
 
     def __init__(self) -> None:
         super().__init__(
-            timedelta(seconds=2), "another worker has been at it, or at its aggregate, for a while"
+            timedelta(seconds=2), "another worker is still handling this message or its aggregate"
         )
 
 
 class EffectUndone(OutboxError):
-    """A handler, a view or a signal's receiver returned, but nothing of the transaction can be committed.
+    """A handler, view or signal receiver returned, but its transaction cannot be committed.
 
-    It caught an error of the database, which takes the whole transaction back, or closed the connection.
+    The code either caught a database error that aborted the transaction, or closed the connection.
     """
 
     def __init__(self, alias: str) -> None:
         super().__init__(
-            f"An error on the database {alias!r} was caught, and with it the whole transaction is undone."
-            " Put the statement that may fail into a transaction.atomic() of its own, inside the try."
+            f"An error on the database {alias!r} was caught, but it aborted the whole transaction."
+            " Wrap the statement that may fail in its own transaction.atomic() inside the try block."
         )
 
 
 class UnsendableMessage(OutboxError):
-    """A message that this transport's encoding cannot hold: nothing of it was sent.
+    """The message cannot be encoded for this transport, so it was not sent.
 
-    The text names the part that is wrong, never its value.
+    The error message names the invalid part, but never its value.
     """
 
     def __init__(self, part: str, problem: str) -> None:
@@ -234,10 +242,11 @@ class UnsendableMessage(OutboxError):
 
 
 class InTransaction(OutboxError):
-    """A reservation was asked for where a transaction is open. Nothing was written or called.
+    """Code that commits a reservation was called inside a transaction. Nothing was done.
 
-    It must be committed before the work begins: or a crash would leave no trace of a call to another
-    system, and a second HTTP request would not see that the first is in progress.
+    The reservation must be committed before the work begins. Otherwise a crash would leave no
+    record of an external request, and a repeated HTTP request would not see that the first one is
+    in progress.
     """
 
     def __init__(self, alias: str, remedy: str) -> None:
@@ -245,25 +254,25 @@ class InTransaction(OutboxError):
 
 
 class CallRefused(OutboxError):
-    """Raise it inside a call made by ``once_outside`` when the call certainly had no effect.
+    """Raise this in a function run by ``once_outside`` if its request certainly had no effect.
 
-    The next delivery makes the call again. Any other exception leaves the outcome unknown. The
-    text is not stored.
+    The request is then made again when the message is redelivered. After any other exception, the
+    outcome counts as unknown. The exception's message is not stored.
     """
 
 
 class CallInProgress(PostponeMessage):
-    """Another worker is making this call just now. Nothing was called; the message comes again."""
+    """Another worker is making this external request. The message is redelivered later."""
 
     def __init__(self, delay: timedelta) -> None:
         super().__init__(delay, "the call to the other system is in progress elsewhere")
 
 
 class OutcomeUnknown(RejectMessage):
-    """A call was started and nobody knows whether it took effect. It was not made again.
+    """An external request was started, but its outcome is unknown, so it was not repeated.
 
-    Pass ``look_up`` to ``once_outside``, or ``same_key_again`` where the other system honours the
-    Idempotency-Key.
+    Pass ``look_up`` to ``once_outside``. If the other system supports the Idempotency-Key header,
+    you can use ``same_key_again``.
     """
 
     def __init__(self, reason: str = "") -> None:
@@ -273,39 +282,46 @@ class OutcomeUnknown(RejectMessage):
 
 
 class ResponseNotStorable(OutboxError):
-    """A view under ``@idempotent_request`` returned what cannot be given again. It was rolled back."""
+    """A view with ``@idempotent_request`` returned a response that cannot be stored.
+
+    The view's transaction was rolled back.
+    """
 
     def __init__(self, kind: str) -> None:
         super().__init__(
             f"An idempotent view returned a {kind}, which streams and can be read only once. Return"
-            " an HttpResponse, or leave @idempotent_request away."
+            " an HttpResponse, or remove @idempotent_request."
         )
 
 
 class NoQueueOfConsumer(OutboxError):
-    """It is not known where one consumer alone can be sent messages. Nothing was sent."""
+    """No queue is known that delivers to this consumer only. Nothing was sent."""
 
 
 class ReplayStopped(OutboxError):
-    """A message that is replayed to one consumer was not confirmed. What came before it was sent."""
+    """A replay to one consumer stopped at an unconfirmed message. Earlier messages were sent."""
 
     def __init__(self, sent: int, message_id: UUID, reason: str, since: datetime) -> None:
         super().__init__(
-            f"Stopped after {sent:,} messages: {message_id} was not confirmed ({reason}). Go on from"
-            f" there with --since {since.isoformat()}; what its consumer has processed it skips."
+            f"Stopped after {sent:,} messages: {message_id} was not confirmed ({reason}). To"
+            f" continue, pass --since {since.isoformat()}. The consumer skips messages that it has"
+            " already processed."
         )
 
 
 class ImportStopped(OutboxError):
-    """A row of another outbox could not be taken over. Its batch is as it was; what came before is done."""
+    """A row of another outbox could not be imported.
+
+    Its batch was rolled back. Earlier batches stay imported.
+    """
 
 
 class DeadLettersUnavailable(OutboxError):
-    """A queue of dead letters cannot be looked at now, or not without harm. They are as they were."""
+    """A dead-letter queue cannot be read safely at the moment. It was left unchanged."""
 
 
 class ArchiveFailed(OutboxError):
-    """The archive did not take a batch of messages. None of that batch was deleted."""
+    """The archive failed to store a batch of messages. No message of that batch was deleted."""
 
     def __init__(self, archive: str, count: int, error: Exception, details: str = "") -> None:
         raised = f"{type(error).__name__} ({details})" if details else type(error).__name__
@@ -316,10 +332,11 @@ class ArchiveFailed(OutboxError):
 
 
 def is_interrupt(error: BaseException) -> bool:
-    """Return whether the error is a ``KeyboardInterrupt``, or an exception group that contains one.
+    """Return whether the error is a ``KeyboardInterrupt``, or a group that contains one.
 
-    Workers let only that one through. Any other exception from a project's code, including ``SystemExit``
-    and ``asyncio.CancelledError``, is a failure of that code and must not end the process.
+    Workers re-raise only this exception. Any other exception from a project's code, including
+    ``SystemExit`` and ``asyncio.CancelledError``, is a failure of that code and must not end the
+    process.
     """
     if isinstance(error, BaseExceptionGroup):
         return error.subgroup(KeyboardInterrupt) is not None

@@ -1,4 +1,7 @@
-"""Message: the immutable thing that travels, the same on both sides of the broker. Pure."""
+"""``Message``, the immutable object that publishers send and consumers receive.
+
+This module does no I/O and does not import Django.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,14 @@ from functools import cached_property
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 from uuid import UUID, uuid5
 
-#: What a header may hold. AMQP tables can carry more, other transports cannot.
+#: The types of header values. AMQP supports more types, but other transports do not.
 HeaderValue: TypeAlias = str | int | float | bool | None
 
 JSON_CONTENT_TYPE = "application/json"
 
-#: Of the ids that are made from source and event id. Part of what is stored: never change it.
+#: The namespace of ids derived from a source and an event id. They are stored, so never change it.
 _NAMESPACE: Final = UUID("5b0c1f5e-7f0a-4a53-9f0d-6f1c1f0e5d2b")
-#: Versions whose ids are random (RFC 9562): nobody else has the same one.
+#: The UUID versions that are random (RFC 9562), and therefore unique across sources.
 _RANDOM_VERSIONS: Final = frozenset({4, 7})
 _UUID: Final = re.compile(
     r"(?:urn:uuid:)?(\{)?([0-9a-f]{8}(-?)[0-9a-f]{4}(?:\3[0-9a-f]{4}){2}\3[0-9a-f]{12})(?(1)\})",
@@ -29,12 +32,16 @@ _UUID: Final = re.compile(
 
 @dataclass(frozen=True, kw_only=True)
 class Message:
-    """One event on its way: read from an outbox row, or received from a broker.
+    """One event, read from the outbox or received from a broker.
 
-    ``id`` is the idempotency key and stays the same at every attempt. At a consumer it is what
-    ``event_identity`` makes of ``source`` and ``event_id``. ``body`` is the payload's JSON text
-    exactly as stored; members that the event type marks as personal are sealed in it. ``repr`` shows
-    no payload, no header value and no text that a stranger chose as an id.
+    ``id`` is the idempotency key and is the same in every attempt. In a consumer, it is derived
+    from ``source`` and ``event_id`` by ``event_identity``.
+
+    ``body`` is the payload's JSON text exactly as it was stored. Fields that the event type marks
+    as personal are encrypted in it.
+
+    ``repr()`` omits the payload, the headers and all ids that are free text, because they may
+    contain personal data.
     """
 
     id: UUID
@@ -50,22 +57,23 @@ class Message:
     source: str = ""
     created_at: datetime | None = None
     attempt: int = 1
-    """Which delivery this is, from 1: the relay's count on the way out, the transport's on the way in."""
+    """The number of this attempt, starting at 1. The relay counts it when the message is sent, and
+    the transport counts it when the message is received."""
     event_id: str = field(default="", repr=False, compare=False)
-    """The CloudEvents ``id`` as its producer wrote it, any text. Always there in a handler; empty on the
-    way out, where it is ``str(id)``."""
+    """The CloudEvents ``id`` as the producer wrote it, which can be any text. It is always set in a
+    handler. In a publisher it is empty, and ``str(id)`` is sent."""
 
     @cached_property
     def payload(self) -> Any:
-        """The payload as Python objects. Raises ``ValueError`` where the body is not JSON."""
+        """The payload as Python objects. Raises ``ValueError`` if the body is not valid JSON."""
         return read_json(self.body)
 
     def unread(self) -> Message:
-        """The same message with a payload that nobody has changed."""
+        """Return this message without its cached payload, which a handler may have modified."""
         return replace(self) if "payload" in self.__dict__ else self
 
     def identified(self) -> Message:
-        """The message as consumers know it, whichever way it came: with the id that its event has there."""
+        """Return the message with ``id`` and ``event_id`` as consumers see them on every transport."""
         if self.event_id:
             return self
         event_id = str(self.id)
@@ -73,7 +81,10 @@ class Message:
 
     @property
     def canonical_event_id(self) -> str:
-        """The event id with UUIDs in their usual spelling: what other messages and sealed members name."""
+        """The event id, in the standard spelling if it is a UUID.
+
+        Other messages and encrypted fields refer to the event by this value.
+        """
         usual = str(self.id)
         if self.event_id in ("", usual):
             return usual
@@ -82,9 +93,9 @@ class Message:
 
     @property
     def unbound_id(self) -> UUID | None:
-        """The event id as a UUID, where ``id`` is another one because the source is part of it.
+        """The event id as a UUID if ``id`` was derived from it and the source, or else None.
 
-        Rows of the inbox that are older than this distinction have it.
+        Older releases stored this UUID in the inbox, so the inbox has to look for it too.
         """
         if self.id.version != 5 or not self.event_id:
             return None
@@ -96,7 +107,7 @@ class Message:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether the message belongs to an aggregate, within which order is kept."""
+        """Whether the message has an aggregate. The messages of one aggregate are kept in order."""
         return self.aggregate_id != ""
 
 
@@ -105,9 +116,10 @@ Event_co = TypeVar("Event_co", covariant=True)
 
 @dataclass(frozen=True, kw_only=True)
 class TypedMessage(Message, Generic[Event_co]):
-    """The message that a consumer gets if it names a class instead of a topic.
+    """The message that a consumer receives if it subscribes to a class instead of a topic.
 
-    ``event`` is the payload as an instance of that class, decrypted and upcast.
+    ``event`` is the payload as an instance of that class, decrypted and converted to that class's
+    version.
     """
 
     event: Event_co = field(repr=False, compare=False)
@@ -116,35 +128,37 @@ class TypedMessage(Message, Generic[Event_co]):
 def _finite(digits: str) -> float:
     number = float(digits)
     if math.isinf(number):
-        raise ValueError("a number is beyond what a float holds")
+        raise ValueError("a number is outside the range of a float")
     return number
 
 
 def _refuse(constant: str) -> None:
-    raise ValueError(f"{constant} is no JSON number")
+    raise ValueError(f"{constant} is not a valid JSON number")
 
 
-#: JSON as RFC 8259 has it. Python's own reader takes NaN and Infinity, and makes Infinity of 1e999.
+#: A strict decoder (RFC 8259). Python's default accepts NaN and Infinity, and reads 1e999 as Infinity.
 JSON_DECODER: Final = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse)
 read_json: Final = JSON_DECODER.decode
 
 
 def json_fault(error: ValueError | RecursionError) -> str:
-    """What ``read_json`` found wrong, for an error's text. Holds nothing of what was read."""
+    """Describe an error of ``read_json`` for an error message, without quoting the input."""
     if isinstance(error, json.JSONDecodeError):
         return f"is not JSON, from character {error.pos + 1:,} on"
     if isinstance(error, RecursionError):
-        return "is not JSON that can be read: it is nested too deep"
+        return "is not JSON that can be read: it is nested too deeply"
     return f"is not JSON: {error}"
 
 
 def event_identity(source: str, event_id: str) -> UUID:
-    """What identifies an event for consumers and in their tables.
+    """Return the UUID that identifies an event in consumers and in the inbox.
 
-    CloudEvents: ``source`` and ``id`` together. A random id, a UUID of version 4 or 7, is
-    enough by itself, so that a changed source or a replay by somebody else makes no new event of it.
-    Of any other a UUID of version 5 is made, from the JSON text of ``[source, id]``. The nil UUID names
-    nothing, and stays what it is.
+    In CloudEvents, ``source`` and ``id`` together identify an event, so the result is usually a
+    version 5 UUID of the JSON text ``[source, id]``.
+
+    A UUID of version 4 or 7 is unique by itself and is returned unchanged. The event is then
+    recognised even if its source is renamed or another service replays it. The nil UUID identifies
+    nothing and is also returned unchanged.
     """
     found = _uuid_of(event_id)
     if found is not None and (found.version in _RANDOM_VERSIONS or found.int == 0):
@@ -154,6 +168,6 @@ def event_identity(source: str, event_id: str) -> UUID:
 
 
 def _uuid_of(text: str) -> UUID | None:
-    """The UUID that a text spells: with hyphens or without, in braces, as a URN, in any case."""
+    """Parse a UUID, or return None. Hyphens, braces, a URN prefix and upper case are accepted."""
     spelled = _UUID.fullmatch(text)
     return None if spelled is None else UUID(spelled[2])

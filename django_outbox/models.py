@@ -1,4 +1,4 @@
-"""The tables of the outbox, of the inbox, and of the relays at work."""
+"""The models of the outbox, the deliveries, the inbox, task results and running relays."""
 
 from __future__ import annotations
 
@@ -42,16 +42,18 @@ __all__ = [
     "TaskRun",
 ]
 
-#: Where a database lacks one of these, Django makes no tables: MongoDB, whose app makes collections.
+#: Django creates no tables on a database without these features. That applies to MongoDB, where
+#: the app django_outbox.mongodb creates the collections instead.
 DATABASE_FEATURES = ("supports_expression_defaults",)
 
-# Whether order holds a row back, as a condition for querysets: the claim's own rule.
+# The ordering rule of claims, as a condition for querysets.
 
 
 class IsBlocked(Expression):
-    """True for a pending message that waits for an earlier one of its aggregate.
+    """A condition that is true if a pending message waits for an earlier one of its aggregate.
 
-    Only for queries of the outbox's table alone: its columns are named without their table.
+    Use it only in queries without joins, because its SQL does not qualify column names with the
+    table.
     """
 
     conditional = True
@@ -67,20 +69,21 @@ class IsBlocked(Expression):
     def as_mql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, as_expr: bool = False
     ) -> Any:
-        """The same for django-mongodb-backend."""
+        """Return the same condition for django-mongodb-backend."""
         database: Any = database_for(connection.alias)
         condition = database.blocked_condition().resolve_expression(compiler.query)
         return condition.as_mql(compiler, connection, as_expr=as_expr)
 
 
-# OutboxMessage: the event as a row, written in the business transaction.
+# The outbox. Its rows are written in the same transaction as the business change.
 
-#: As text: of a UUID, Django makes a constraint that MariaDB cannot read, where the driver is mysqlclient.
+#: This is a string because, with a UUID and mysqlclient, Django writes a constraint that MariaDB
+#: cannot parse.
 _NIL_UUID = models.Value(UUID(int=0).hex)
 
 
 class Status(models.TextChoices):
-    """Where a message stands. "In flight" is no status: it follows from the lease."""
+    """The status of a message. A message in flight is pending and has a lease."""
 
     PENDING = "pending", _("pending")
     PUBLISHED = "published", _("published")
@@ -89,70 +92,72 @@ class Status(models.TextChoices):
 
 
 class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
-    """Rows by what they are now, by the database's clock."""
+    """Filters for the current state of messages. Times are compared with the database's clock."""
 
     def pending(self) -> OutboxMessageQuerySet:
-        """Not yet settled: due, scheduled, backing off or in flight."""
+        """Return the messages that are due, scheduled, waiting for a retry, or in flight."""
         return self.filter(status=Status.PENDING)
 
     def relayed(self) -> OutboxMessageQuerySet:
-        """Of a kind that this project's relays take."""
+        """Return the messages whose ``kind`` this project's relays publish."""
         return self.filter(kind__in=outbox_settings().routes.kinds)
 
     def other_kind(self) -> OutboxMessageQuerySet:
-        """Pending, under no live lease, and of a kind that this project's relays leave alone."""
+        """Return the pending, unleased messages whose ``kind`` this project's relays ignore."""
         return self.pending().not_leased().exclude(kind__in=outbox_settings().routes.kinds)
 
     def due(self) -> OutboxMessageQuerySet:
-        """Pending, for relays, its time come, and under no live lease."""
+        """Return the pending messages for relays that are due and have no active lease."""
         return self.pending().relayed().not_leased().filter(available_at__lte=DatabaseNow())
 
     def ready(self) -> OutboxMessageQuerySet:
-        """Due, and never tried."""
+        """Return the due messages that have no counted attempt."""
         return self.due().filter(attempts=0)
 
     def scheduled(self) -> OutboxMessageQuerySet:
-        """Pending, for relays, and never tried, its time still to come."""
+        """Return the pending messages for relays that are not due yet and have no attempt."""
         return self.pending().relayed().filter(attempts=0, available_at__gt=DatabaseNow())
 
     def retrying(self) -> OutboxMessageQuerySet:
-        """Pending, for relays, and tried before, under no live lease: backing off, or due again."""
+        """Return the attempted messages that wait for a retry, whether or not it is due."""
         return self.pending().relayed().not_leased().filter(attempts__gt=0)
 
     def in_flight(self) -> OutboxMessageQuerySet:
-        """Under a live lease: a relay is publishing it, or whoever takes rows of its kind has it."""
-        # A claim counts its attempt: said once more, it leads to the index of the few busy rows.
+        """Return the messages that a relay or another process holds under an active lease."""
+        # Every leased row has an attempt. The redundant condition lets the query use a small index.
         return self.pending().filter(attempts__gt=0, lease_expires_at__gt=DatabaseNow())
 
     def blocked(self) -> OutboxMessageQuerySet:
-        """Pending, due or not, and held back by another message of its aggregate.
+        """Return the pending messages that have to wait for another message of their aggregate.
 
-        The claim's own rule: one that was never tried waits while any of its aggregate has been; one
-        that was, while an earlier one has been; and both while a dead one blocks, where the route
-        says ``on_dead="block"``. One that is unroutable holds back its own topic alone. These are among the
-        ready, scheduled or retrying ones.
+        This is the rule that claims use. A message without attempts waits while any pending message
+        of its aggregate has an attempt. A message with attempts waits only for an earlier one that
+        has attempts. Both wait for a dead message if its route has ``on_dead="block"``. An
+        unroutable message blocks only messages with the same topic.
+
+        A blocked message is also included in ``ready()``, ``scheduled()`` or ``retrying()``.
         """
         return self.pending().filter(IsBlocked())
 
     def not_leased(self) -> OutboxMessageQuerySet:
-        """Under no live lease: no relay has it in hand."""
+        """Return the messages that have no lease, or whose lease has expired."""
         return self.filter(Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow()))
 
     def published(self) -> OutboxMessageQuerySet:
-        """Taken over by the broker."""
+        """Return the messages that the publisher has confirmed."""
         return self.filter(status=Status.PUBLISHED)
 
     def dead(self) -> OutboxMessageQuerySet:
-        """Given up: attempts exhausted or never publishable."""
+        """Return the messages that have used up their attempts or can never be published."""
         return self.filter(status=Status.DEAD)
 
     def discarded(self) -> OutboxMessageQuerySet:
-        """Set aside by a person."""
+        """Return the messages that an operator discarded, or that were cancelled or have expired."""
         return self.filter(status=Status.DISCARDED)
 
 
 class OutboxMessage(models.Model):
-    """One event, kept until a broker has confirmed it."""
+    """One event or task in the outbox. It stays pending until its publisher has confirmed it."""
 
     id = models.BigAutoField(primary_key=True)
     message_id = models.UUIDField(_("message id"), unique=True)
@@ -186,8 +191,8 @@ class OutboxMessage(models.Model):
     leased_by = models.CharField(_("leased by"), max_length=100, blank=True, db_default="")
     published_at = models.DateTimeField(_("published at"), null=True, blank=True)
     last_error = models.TextField(_("last error"), blank=True, default="", db_default="")
-    # Of the first attempt that found it so since it was enqueued or requeued. Nobody clears it: what it
-    # says of a message that is not pending, or was never tried, means nothing.
+    # When the message was first found unroutable after it was enqueued or requeued. A settle does not
+    # clear it, so it is meaningless if the message is not pending or has no attempts.
     unroutable_since = models.DateTimeField(
         _("unroutable since"), null=True, blank=True, editable=False
     )
@@ -195,11 +200,11 @@ class OutboxMessage(models.Model):
         _("index tag"), max_length=100, blank=True, db_default="", editable=False
     )
     created_at = models.DateTimeField(_("created at"), db_default=DatabaseNow())
-    # Without choices, and in no constraint: later versions write kinds that this one does not know.
+    # This has no choices and no constraint, because later releases may write other kinds.
     kind = models.CharField(
         _("kind"), max_length=20, default=Kind.EVENT.value, db_default=Kind.EVENT.value
     )
-    # Of Django's tasks alone: the priority, negated, since MariaDB 10.6 has no descending indexes.
+    # The priority of a Django task. It is negated because MariaDB 10.6 has no descending indexes.
     niceness = models.SmallIntegerField(_("niceness"), null=True, blank=True, editable=False)
 
     #: Set on the instance that ``enqueue`` returns if it was given a key. This is not a column.
@@ -211,7 +216,7 @@ class OutboxMessage(models.Model):
         required_db_features = DATABASE_FEATURES
         verbose_name = _("outbox message")
         verbose_name_plural = _("outbox messages")
-        # Beside Django's own "view"; nobody is ever asked for "add", "change" or "delete".
+        # The admin uses these and Django's "view". It never checks "add", "change" or "delete".
         permissions = [
             ("requeue_outboxmessage", "Can requeue messages"),
             ("discard_outboxmessage", "Can discard messages"),
@@ -219,58 +224,58 @@ class OutboxMessage(models.Model):
             ("reveal_outboxmessage", "Can reveal personal data in messages"),
         ]
         indexes = [
-            # What a claim walks along, in its ORDER BY.
+            # Claims read pending messages in the order of this index.
             VendorIndex(
                 name="django_outbox_due",
                 fields=["available_at", "id"],
                 where=Q(status="pending"),
                 mysql_fields=["status", "available_at", "id"],
             ),
-            # The same for a relay that runs Django's tasks.
+            # A relay that runs Django tasks reads them in order of priority.
             VendorIndex(
                 name="django_outbox_tasks",
                 fields=["niceness", "available_at", "id"],
                 where=Q(status="pending", niceness__isnull=False),
                 mysql_fields=["status", "niceness", "available_at", "id"],
             ),
-            # The busy set: in flight, backing off, or left behind by a crashed relay.
+            # Busy messages: those in flight, waiting for a retry, or left by a relay that crashed.
             VendorIndex(
                 name="django_outbox_busy",
                 fields=["aggregate_type", "aggregate_id", "id"],
                 where=Q(status="pending", attempts__gt=0),
                 mysql_fields=["status", "attempts"],
             ),
-            # The first of an aggregate that was never tried, for claims that do not read all that is due.
+            # Lets a claim find an aggregate's first unattempted message without reading all due rows.
             VendorIndex(
                 name="django_outbox_fresh",
                 fields=["aggregate_id", "aggregate_type", "available_at"],
                 where=Q(status="pending", attempts=0) & ~Q(aggregate_id=""),
                 mysql_fields=[],
             ),
-            # Support looks for one person's messages, by the keyed tag of one member.
+            # Finds one person's messages by the keyed hash of a payload field.
             VendorIndex(
                 name="django_outbox_tag",
                 fields=["index_tag", "id"],
                 where=~Q(index_tag=""),
                 mysql_fields=["index_tag", "id"],
             ),
-            # Pruning, and the admin's lists of what is settled.
+            # Used by pruning, and by the admin's lists of messages that are no longer pending.
             VendorIndex(
                 name="django_outbox_settled",
                 fields=["status", "published_at"],
                 where=~Q(status="pending"),
                 mysql_fields=["status", "published_at"],
             ),
-            # What was set aside, the newest first: it has no time, so the id orders it. Published rows
-            # are not in it; MySQL and MariaDB have the id in the index above anyway.
+            # Lists dead and discarded messages by id, because they have no published_at. MySQL and
+            # MariaDB do not need this index, because the previous one includes the id there.
             VendorIndex(
                 name="django_outbox_set_aside",
                 fields=["status", "published_at", "id"],
                 where=Q(status__in=["dead", "discarded"]),
                 mysql_fields=[],
             ),
-            # Support looks for what became of one thing, or of one request. Only settled rows are in
-            # them, so that neither an enqueue nor a claim writes to them.
+            # The next two indexes find the messages of one aggregate or one request. They exclude
+            # pending rows, so that neither an enqueue nor a claim has to update them.
             VendorIndex(
                 name="django_outbox_aggregate",
                 fields=["aggregate_id", "id"],
@@ -341,9 +346,10 @@ class MessageKey(models.Model):
 
 
 class CapturedMessage(models.Model):
-    """A message as Debezium reads it, on databases whose log cannot be filtered by row.
+    """A copy of a message for Debezium, used if the database cannot filter its log by row.
 
-    The table is always empty: what is written is deleted in the same transaction, and only the log has it.
+    The table is always empty. Each row is deleted in the transaction that inserts it, so it appears
+    only in the log.
     """
 
     id = models.BigIntegerField(primary_key=True)
@@ -553,20 +559,20 @@ class Delivery(models.Model):
         return f"{self.topic} {self.message_id}"
 
 
-# The inbox: what each consumer has processed, how far each aggregate has come, and what other
-# systems and clients were answered.
+# The inbox: processed messages, the latest sequence of each aggregate, external requests, and the
+# responses to idempotent HTTP requests.
 
 
 class ProcessedMessageQuerySet(models.QuerySet["ProcessedMessage"]):
-    """Inbox rows by their age, by the database's clock."""
+    """Filters for inbox rows. Times are compared with the database's clock."""
 
     def older_than(self, age: timedelta) -> ProcessedMessageQuerySet:
-        """What may be pruned after a retention of that length."""
+        """Return the rows that were processed more than ``age`` ago."""
         return self.filter(processed_at__lt=DatabaseNow() - age)
 
 
 class ProcessedMessage(models.Model):
-    """One message that one consumer has processed, written in the transaction of the effect."""
+    """Records that a consumer has processed a message. It commits with the handler's changes."""
 
     id = models.BigAutoField(primary_key=True)
     consumer = ExactCharField(_("consumer"), max_length=100)
@@ -594,7 +600,7 @@ class ProcessedMessage(models.Model):
 
 
 class AggregateCursor(models.Model):
-    """The highest sequence of an aggregate that a consumer has applied. Survives pruning."""
+    """The highest sequence that a consumer has applied for an aggregate. It is never pruned."""
 
     id = models.BigAutoField(primary_key=True)
     consumer = ExactCharField(_("consumer"), max_length=100)
@@ -617,34 +623,34 @@ class AggregateCursor(models.Model):
 
 
 class CallState(models.TextChoices):
-    """How far a call to another system has come."""
+    """The state of a request to an external system."""
 
     RESERVED = "reserved", _("reserved")
-    """The key is taken and the call may be under way; after its lease: outcome unknown."""
+    """The request may be in progress. If the lease expires in this state, the outcome is unknown."""
     SUCCEEDED = "succeeded", _("succeeded")
-    """The call took effect and its outcome is stored."""
+    """The request succeeded, and its result is stored."""
     FAILED = "failed", _("failed")
-    """The call is known to have had no effect; the next delivery makes it again."""
+    """The request certainly had no effect. It is made again when the message is redelivered."""
     UNKNOWN = "unknown", _("unknown")
-    """Nobody knows whether it took effect: the handler's look_up has to find out."""
+    """It is unknown whether the request had an effect. The handler's ``look_up`` must find out."""
 
 
 class ExternalCallQuerySet(models.QuerySet["ExternalCall"]):
-    """Calls by what is known of them, by the database's clock."""
+    """Filters for external requests. Times are compared with the database's clock."""
 
     def unresolved(self) -> ExternalCallQuerySet:
-        """Started, and nobody is at work on them any more: their outcome is unknown."""
+        """Return the requests that are no longer in progress and whose outcome is unknown."""
         abandoned = Q(state=CallState.RESERVED, lease_expires_at__lte=DatabaseNow())
         return self.filter(abandoned | Q(state=CallState.UNKNOWN))
 
     def older_than(self, age: timedelta) -> ExternalCallQuerySet:
-        """What may be pruned after a retention of that length: never one that is unresolved."""
+        """Return the requests that succeeded or failed more than ``age`` ago."""
         settled = [CallState.SUCCEEDED, CallState.FAILED]
         return self.filter(state__in=settled, updated_at__lt=DatabaseNow() - age)
 
 
 class ExternalCall(models.Model):
-    """One call to another system because of one message, reserved before it is made."""
+    """A handler's request to an external system. The row is committed before the request is made."""
 
     id = models.BigAutoField(primary_key=True)
     consumer = ExactCharField(_("consumer"), max_length=100)
@@ -682,19 +688,20 @@ class ExternalCall(models.Model):
 
 
 class StoredResponseQuerySet(models.QuerySet["StoredResponse"]):
-    """Stored responses by the database's clock."""
+    """Filters for stored responses. Times are compared with the database's clock."""
 
     def expired(self) -> StoredResponseQuerySet:
-        """What may be pruned: past its time, and not being made just now."""
+        """Return the responses that have expired and whose request is not being handled."""
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
         return self.filter(free, expires_at__lte=DatabaseNow())
 
 
 class StoredResponse(models.Model):
-    """The answer to one idempotent HTTP request. Holds a digest of its key, never the key.
+    """The response to an idempotent HTTP request. Only a hash of the idempotency key is stored.
 
-    Without a status it is a reservation: the request is being handled until the lease ends. Body and
-    headers are kept as they were sent and may hold personal data; they go when the row expires.
+    A row without a status code is a reservation: the request counts as in progress until the lease
+    ends. The body and the headers are stored as they were sent, and may contain personal data.
+    Pruning deletes the row after it has expired.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -720,24 +727,24 @@ class StoredResponse(models.Model):
         return f"{self.method} {self.status_code or '…'}"
 
 
-# TaskRun: what became of the calls of Django's own tasks.
+# The results of Django tasks.
 
 
 class TaskRunQuerySet(models.QuerySet["TaskRun"]):
-    """Runs by the database's clock."""
+    """Filters for task runs. Times are compared with the database's clock."""
 
     def older_than(self, age: timedelta) -> TaskRunQuerySet:
-        """What may be pruned after a retention of that length: never before its message."""
+        """Return the runs that were last attempted more than ``age`` ago and have no message."""
         messages = OutboxMessage.objects.filter(message_id=models.OuterRef("message_id"))
         return self.filter(~models.Exists(messages), last_attempted_at__lt=DatabaseNow() - age)
 
 
 class TaskRun(models.Model):
-    """The run of a task that a message calls: its attempts, and its result. The message has the rest."""
+    """The attempts and the result of a Django task. The task's arguments are in its message."""
 
     id = models.BigAutoField(primary_key=True)
     message_id = models.UUIDField(_("message id"), unique=True)
-    # As Django names them, from 6.0 on.
+    # A value of TaskResultStatus, which exists in Django 6.0 and later.
     status = models.CharField(_("status"), max_length=10)
     started_at = models.DateTimeField(_("started at"))
     last_attempted_at = models.DateTimeField(_("last attempted at"), db_index=True)
@@ -757,24 +764,24 @@ class TaskRun(models.Model):
         return f"{self.message_id} {self.status}"
 
 
-# RelayProcess: which relays are at work, as each of them says every few seconds.
+# Running relays. Each relay updates its row every few seconds.
 
-#: A relay that has said nothing for so long is taken to be gone: six times the interval.
+#: A relay counts as gone after this long without a heartbeat. This is six heartbeat intervals.
 SILENCE = timedelta(seconds=60)
-#: For so long one that is gone is remembered.
+#: How long the row of a relay is kept after its last heartbeat.
 REMEMBERED = timedelta(days=1)
 _ALIVE = models.Q(stopped_at=None, seen_at__gt=DatabaseNow() - SILENCE)
 
 
 class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
-    """Relays by what they are now, by the database's clock."""
+    """Filters for relay processes. Times are compared with the database's clock."""
 
     def alive(self) -> RelayProcessQuerySet:
-        """Heard of within the last minute, and not stopped."""
+        """Return the relays that have sent a heartbeat in the last minute and have not stopped."""
         return self.filter(_ALIVE)
 
     def with_is_alive(self) -> models.QuerySet[Any]:
-        """Each with ``is_alive``."""
+        """Annotate each relay with ``is_alive``."""
         return self.annotate(
             is_alive=models.Case(
                 models.When(_ALIVE, then=True), default=False, output_field=models.BooleanField()
@@ -782,12 +789,12 @@ class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
         )
 
     def forgotten(self) -> RelayProcessQuerySet:
-        """Not heard of for a day: pruning deletes them."""
+        """Return the relays that have sent no heartbeat for a day. Pruning deletes them."""
         return self.filter(seen_at__lt=DatabaseNow() - REMEMBERED)
 
 
 class RelayProcess(models.Model):
-    """One process that publishes. Its sums count from ``started_at``."""
+    """One relay process. Its counters cover the time since ``started_at``."""
 
     id = models.BigAutoField(primary_key=True)
     name = models.CharField(_("name"), max_length=100, unique=True)

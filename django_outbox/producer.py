@@ -1,8 +1,9 @@
-"""Write events into the outbox, in the transaction of the business change: both exist or neither does.
+"""Write events to the outbox, in the same transaction as the business change.
 
-An event is validated (validation.py), its personal members are sealed (event_types/sealing.py), and one
-INSERT writes its row (databases/). Nothing is sent to the database for an event that is refused, and the
-caller's transaction stays usable. No second query, no work after commit.
+An event is validated (validation.py), its personal fields are encrypted (event_types/sealing.py),
+and one INSERT writes its row (databases/). An invalid event is refused before any statement runs,
+so the caller's transaction stays usable. Only an event with a key needs more statements
+(waiting.py). Nothing has to run after the commit.
 """
 
 from __future__ import annotations
@@ -110,8 +111,8 @@ def _named_by_class(instance: object) -> tuple[str, Any]:
 class Event:
     """One event for ``enqueue_many``: ``Event(topic, payload, …)`` or ``Event(instance, …)``.
 
-    The arguments are those of ``enqueue``.
-    ``repr`` shows neither payload nor ids.
+    It takes the same arguments as ``enqueue``, except ``key`` and ``on_conflict``. ``repr()`` omits
+    the payload, the headers and the ids that may contain personal data.
     """
 
     topic: str
@@ -258,22 +259,41 @@ def enqueue(
     key: Key | None = None,
     on_conflict: OnConflict = "raise",
 ) -> OutboxMessage | None:
-    """Write one event in the current transaction and return its row.
+    """Write one event to the outbox in the current transaction.
 
-    Pass a topic and a payload, or only an instance of a class that is registered with ``@event_type``. The
-    class of an instance decides its topic and ``schema_version``, and arguments that contradict it are
-    refused. Any other payload is version 1 unless ``schema_version`` is given.
+    Pass a topic and a payload, or only an instance of a class that is registered with
+    ``@event_type``. The class of an instance determines the topic and ``schema_version``, and
+    arguments that contradict it are refused.
 
-    ``aggregate``: whose event it is, a saved model instance or ``(type, id)``; order is kept within
-    it. ``sequence``: the aggregate's version, 0 or more. ``message_id``: the event's identity, a
-    UUIDv7 (RFC 9562) unless given. ``headers``: plain values that travel along, ``traceparent`` and
-    ``tracestate`` among them. ``correlation_id``, ``causation_id``: taken from the message that is
-    being handled, if any, unless given. ``available_at`` (aware) or ``delay`` (timedelta, or
-    seconds): not sent before. ``on_conflict="ignore"``: returns None where the message id is already
-    in the outbox, instead of raising ``DuplicateMessageId``.
-
-    Raises ``NotInTransaction`` outside of ``atomic()``, and a ``RefusedMessage`` that names the field
-    for what could never be delivered. Nothing is written then, and the transaction can go on.
+    :param topic: Words separated by dots, such as ``"invoice.issued"``, or an instance of an event
+        type.
+    :param payload: A value that can be stored as JSON, or an instance of an event type.
+    :param aggregate: The object that the event is about, as a saved model instance or a ``(type,
+        id)`` pair. The events of one aggregate are published in order.
+    :param sequence: The aggregate's version number, 0 or more.
+    :param message_id: The event's unique id. The default is a new UUID of version 7.
+    :param headers: Strings, numbers, booleans or None to send with the event, for example
+        ``traceparent`` and ``tracestate``.
+    :param correlation_id: The id that connects all work caused by one request. In a handler, it
+        defaults to the correlation id of the message being handled.
+    :param causation_id: The id of the event's cause. In a handler, it defaults to the id of the
+        message being handled.
+    :param available_at: An aware datetime before which the event is not sent.
+    :param delay: How long to wait before the event is sent, as a ``timedelta`` or in seconds. It
+        cannot be combined with ``available_at``.
+    :param schema_version: The version of the payload's schema. The default is the version of the
+        payload's class, or else 1.
+    :param key: ``Replace(name)`` to replace the message that is waiting with the same key, or
+        ``Unique(name)`` to drop this event if one is waiting. The ``key_outcome`` attribute of the
+        result says what happened.
+    :param on_conflict: What to do if ``message_id`` is already in the outbox: ``"raise"`` or
+        ``"ignore"``.
+    :returns: The saved ``OutboxMessage``, or the waiting one if ``Unique`` dropped this event. None
+        if the message id already exists and ``on_conflict`` is ``"ignore"``.
+    :raises NotInTransaction: No transaction is open on the outbox's database.
+    :raises DuplicateMessageId: The message id already exists and ``on_conflict`` is ``"raise"``.
+    :raises RefusedMessage: An argument is invalid. The error names it. No event was written, and
+        the transaction can continue.
     """
     __traceback_hide__ = True
     _check_on_conflict(on_conflict)
@@ -324,19 +344,24 @@ def enqueue_many(
     on_conflict: OnConflict = "raise",
     returning: Literal["rows", "count"] = "rows",
 ) -> list[OutboxMessage] | int:
-    """Write any number of events in the current transaction: one statement per thousand, or per 4 MiB.
+    """Write any number of events to the outbox in the current transaction.
 
-    Each item is an ``Event``, or an instance of a registered class if it needs no options.
+    One statement writes up to 1,000 events or 4 MiB. If one event is refused, none is written.
 
-    Returns their rows in the order given, which is also the order of their ids. With
-    ``on_conflict="ignore"`` events whose message id is already in the outbox are left out of it.
-    Raises what ``enqueue`` raises; then none of the events is written.
+    A generator is consumed while earlier events are being written. If this function raises,
+    database changes that the generator made may be rolled back too, so let the exception end the
+    transaction.
 
-    ``returning="count"``: returns how many were written and keeps no rows, so that memory does not grow
-    with the number of a generator's events. ``message_enqueued`` is then sent after each statement.
-
-    Events are taken from a generator while others are being written. Let an error end the transaction
-    then: what the generator itself wrote may be undone as well.
+    :param events: ``Event`` objects. An instance of a registered event type can be passed directly
+        if it needs no options.
+    :param on_conflict: What to do with an event whose message id is already in the outbox:
+        ``"raise"``, or ``"ignore"`` to skip it.
+    :param returning: ``"rows"`` or ``"count"``. With ``"count"`` no rows are kept, so memory use
+        stays constant for a generator, and ``message_enqueued`` is sent after each statement.
+    :returns: The rows that were written, or their number. The rows are in the order given, which is
+        also the order of their primary keys.
+    :raises NotInTransaction: No transaction is open on the outbox's database.
+    :raises RefusedMessage: An event is invalid, or its message id already exists.
     """
     __traceback_hide__ = True
     if returning not in ("rows", "count"):
@@ -350,8 +375,8 @@ def enqueue_many(
     database = require_transaction(first.topic)
     batches = _batches(chain([first], checked), database.alias)
     begun = list(islice(batches, 2))
-    # One statement writes all of its rows or none. Where one of several is refused, or a message id that
-    # was brought along is known, the savepoint takes back what was written before.
+    # A savepoint is needed if an error can be raised after some rows were written. That can happen
+    # if there are several statements, or if one of the caller's message ids already exists.
     brings_ids = any(not row.is_fresh for row, _ in begun[0])
     needs_savepoint = len(begun) > 1 or (brings_ids and on_conflict == "raise")
     kept: list[OutboxMessage] = []
@@ -387,10 +412,9 @@ def _check_on_conflict(on_conflict: OnConflict) -> None:
 
 
 def require_transaction(topic: str) -> Database:
-    """The database that outbox rows go to, which has a transaction open.
+    """Return the outbox's database, or raise ``NotInTransaction`` if it has no open transaction.
 
-    Raises ``NotInTransaction`` where it has none, and Django's ``SynchronousOnlyOperation`` in a
-    coroutine, which never has one.
+    A coroutine never has a transaction, and gets Django's ``SynchronousOnlyOperation`` instead.
     """
     database = database_for(outbox_alias())
     if not database.is_in_transaction:
@@ -399,8 +423,8 @@ def require_transaction(topic: str) -> Database:
 
 
 @async_unsafe(
-    "enqueue writes in the transaction of the business change, which is synchronous: call the"
-    " function that opens transaction.atomic() through sync_to_async."
+    "enqueue cannot be called from async code, because Django's transactions are synchronous. Use"
+    " sync_to_async to call the function that opens transaction.atomic()."
 )
 def _refuse(database: Database, topic: str) -> NoReturn:
     in_on_commit = _runs_commit_hooks(database.connection)
@@ -410,10 +434,10 @@ def _refuse(database: Database, topic: str) -> NoReturn:
 
 
 def _runs_commit_hooks(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the caller is an ``on_commit`` callback of this connection.
+    """Return whether the caller is an ``on_commit`` callback of this connection.
 
-    Read off the stack, on the way to an error: Django has a flag for it, but a callback that raised
-    leaves it set.
+    This inspects the stack, which is acceptable because it only runs before an error is raised.
+    Django has a flag for the same purpose, but the flag stays set after a callback has raised.
     """
     hooks = getattr(BaseDatabaseWrapper.run_and_clear_commit_hooks, "__code__", None)
     return any(
@@ -427,11 +451,11 @@ _PENDING, _PUBLISHED = Status.PENDING.value, Status.PUBLISHED.value
 _EVENT, _DEBEZIUM = Kind.EVENT.value, Kind.DEBEZIUM.value
 _TASKS = f"{DJANGO_TASKS}."
 _PUBLISHED_AT_ONCE = (
-    "Debezium publishes this topic, and does so at once. Leave it out, or have a relay publish the topic:"
-    " 'published_by': 'relay' in its route."
+    "Debezium publishes this topic immediately, so it cannot be delayed. Remove this argument, or set"
+    " 'published_by': 'relay' in the topic's route."
 )
 
-#: In the text of each payload that holds a sealed member.
+#: The JSON text of a payload contains this string if the payload has an encrypted field.
 _SEALED = f'"{WRAPPER}"'
 
 #: The fields of an event, in the order in which ``_prepared`` takes them.
@@ -442,7 +466,7 @@ _Prepared: TypeAlias = tuple[NewMessage, OutboxMessage]
 
 
 def _batches(events: Iterable[Event], alias: str) -> Iterator[list[_Prepared]]:
-    """The events in pieces of what one statement writes."""
+    """Prepare the events, and yield them in batches that each fit into one statement."""
     batch: list[_Prepared] = []
     size = 0
     for position, event in enumerate(events):
@@ -473,9 +497,10 @@ def _prepared(
     delay: timedelta | float | None,
     schema_version: int,
 ) -> _Prepared:
-    """An event, valid and sealed. Raises the ``RefusedMessage`` of the first field that is wrong.
+    """Validate and encrypt an event. Raise a ``RefusedMessage`` for the first invalid field.
 
-    On the path of every business transaction that enqueues: what is absent from an event costs no call.
+    This runs in every transaction that enqueues, so it avoids function calls for arguments that
+    were not given.
     """
     __traceback_hide__ = True
     settings = outbox_settings()
@@ -554,12 +579,12 @@ def _prepared(
 
 
 def stored_message_id(given: UUID) -> UUID:
-    """Return the id under which a caller's id is stored: tenants that share the outbox may choose equal ids."""
+    """Return the stored form of a caller's id. Tenants that share an outbox may choose equal ids."""
     return scoped_id(given, sharing_tenant(OutboxMessage))
 
 
 def stored_aggregate_type(topic: str, given: str) -> str:
-    """Return the aggregate type as it is stored, so that one tenant's aggregate never blocks another's."""
+    """Return the stored aggregate type, which keeps one tenant from blocking another's messages."""
     stored = scoped_name(given, sharing_tenant(OutboxMessage))
     if len(stored) > AGGREGATE_TYPE_LENGTH:
         most = AGGREGATE_TYPE_LENGTH - len(stored) + len(given)
@@ -576,7 +601,7 @@ def _sealed(
     sequence: int | None,
     alias: str,
 ) -> tuple[Any, str, str]:
-    """The payload of a registered topic as it will be stored, its JSON text, and its index tag."""
+    """Return a registered event's payload as it will be stored, its JSON text and its index tag."""
     __traceback_hide__ = True
     given = payload
     if type(payload) is not dict:
@@ -587,7 +612,7 @@ def _sealed(
         raise InvalidPayload(event_type.topic, "payload", str(error)) from None
     limit = outbox_settings().max_message_bytes
     text = json_text(event_type.topic, payload, is_event=True, limit=limit)
-    # As JSON reads it back: dates are strings in it, and sealing does not touch the caller's objects.
+    # Work on a decoded copy. Its dates are strings, and encrypting it leaves the caller's data alone.
     tree = json.loads(text)
     if _SEALED in text:
         check_sealed(event_type.topic, message_id, tree, is_copy=payload is not given)
@@ -598,17 +623,18 @@ def _sealed(
     if not event_type.has_personal:
         return payload, text, index_tag
     seal_members(event_type, tree, message_id, alias)
-    # The clear text has passed every test; a wrapper is one level more, which MAX_DEPTH leaves.
+    # The plaintext is already validated. Encryption adds one level, and MAX_DEPTH leaves room for it.
     return tree, write_json(tree), index_tag
 
 
 def _instance(
     row: NewMessage, payload: Any, headers: dict[str, HeaderValue], alias: str
 ) -> OutboxMessage:
-    """The row as if it had been read back, but for what the database fills in.
+    """Build the model instance for a row, without the values that the database generates.
 
-    Past ``Model.__init__``, which costs more than all else here. Attribute by attribute, so that Python
-    keeps the names once for all instances: a third of the memory that a dict for each would take.
+    ``Model.__init__`` is bypassed, because it would take longer than everything else here. The
+    attributes are assigned one by one, so that Python shares their names between instances. That
+    needs a third of the memory of a separate dict for each instance.
     """
     message = OutboxMessage.__new__(OutboxMessage)
     message._state = compat.loaded_state(alias)
@@ -644,9 +670,11 @@ def insert(
     headers: dict[str, HeaderValue],
     key: Key | None = None,
 ) -> OutboxMessage:
-    """Write a row that is no event, as it is, in the current transaction.
+    """Write a row that is not an event, such as a Celery task, without validating it.
 
-    ``payload`` and ``headers`` are what its texts say, for receivers of ``message_enqueued``.
+    A transaction must be open. ``payload`` and ``headers`` are the decoded values of the row's JSON
+    texts, which receivers of ``message_enqueued`` need. If ``key`` drops the row, the waiting
+    message is returned.
     """
     prepared = row, _instance(row, payload, headers, database.alias)
     return cast("OutboxMessage", _write_one(database, prepared, "raise", key))
@@ -675,7 +703,7 @@ def _insert(
     written = []
     captured = []
     for row, message in prepared:
-        # pop: of an id that stands twice, the first event was written.
+        # If an id occurs twice, only its first event was written, so the id is removed here.
         found = inserted.pop(row.message_id, None)
         if found is not None:
             message.id, message.available_at, message.created_at = found
@@ -691,13 +719,13 @@ def _insert(
 
 
 def _send_enqueued(database: Database, written: list[OutboxMessage]) -> None:
-    # The list of receivers is empty in most projects, and looking at it costs nothing.
+    # Most projects have no receivers, and checking the list is cheaper than sending the signal.
     if not written or not message_enqueued.receivers:
         return
     answers = message_enqueued.send_robust(sender=OutboxMessage, messages=written)
-    # A receiver's failed statement may have undone the transaction, and its commit would say nothing.
+    # A failed statement in a receiver may have aborted the transaction. The commit would not raise.
     database.refuse_undone(None)
     failed = any(isinstance(answer, DatabaseError) for _receiver, answer in answers)
-    # After a deadlock MySQL goes on in another one, in which the rows are not.
+    # After a deadlock, MySQL continues in a new transaction, which does not contain our rows.
     if failed and not OutboxMessage.objects.using(database.alias).filter(pk=written[0].pk).exists():
         raise EffectUndone(database.alias)

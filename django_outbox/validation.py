@@ -1,6 +1,6 @@
-"""What can be delivered at all: topic, ids, headers, and the payload as JSON that every database and broker holds.
+"""Check that an event's topic, ids, headers and payload work with every database and broker.
 
-What is refused here is refused in the caller's transaction, before anything is written.
+The checks run in the caller's transaction, before anything is written.
 """
 
 from __future__ import annotations
@@ -55,16 +55,16 @@ from django_outbox.exceptions import (
 from django_outbox.messages import HeaderValue
 from django_outbox.routing import DJANGO_TASKS, form_problem
 
-# What the producer refuses, field by field, before anything is sent to the database.
+# The arguments of ``enqueue``.
 #
-# Each function takes what the caller wrote and returns what the row will hold, or raises the
-# ``RefusedMessage`` of its field. A text of these errors names the field and the rule, never the value.
+# Each function takes the caller's value and returns the value to store, or raises the field's
+# subclass of ``RefusedMessage``. The error names the field and the rule, but never the value.
 
-#: Whose event it is: a saved model instance, or (type, id).
+#: The object that an event is about: a saved model instance, or a (type, id) pair.
 Aggregate: TypeAlias = Model | tuple[str, str | int | UUID] | None
 
 AGGREGATE_TYPE_LENGTH = 100
-#: A due time further ahead is taken for a slip (milliseconds for seconds, ``datetime.max``).
+#: A longer delay is probably a mistake, such as milliseconds instead of seconds or ``datetime.max``.
 LONGEST_DELAY = timedelta(days=36_525)
 _EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 _LARGEST_SEQUENCE = 2**63 - 1
@@ -76,12 +76,12 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def _is_passed_on() -> bool:
-    """Whether ``enqueue`` runs in a handler, which may pass on values from another service's message."""
+    """Return whether a handler is running, which may be forwarding another service's values."""
     return current_context().consumer != ""
 
 
 def topic_of(topic: object) -> str:
-    """Words separated by dots, at most 255 bytes."""
+    """Return the topic as a plain string. It must be dot-separated words of at most 255 bytes."""
     if not isinstance(topic, str):
         raise InvalidTopic("…", "topic", f"must be a string, not {type(topic).__name__}.")
     plain = _exact_text(topic)
@@ -147,7 +147,7 @@ def check_class(topic: str, version: int, kind: type[Any]) -> None:
 
 
 def schema_version_of(topic: str, version: int) -> int:
-    """1 to 32,767."""
+    """Return the version if it is an integer from 1 to 32,767, or raise an error."""
     if not _is_whole(version) or not 1 <= version <= _LARGEST_VERSION:
         raise InvalidSchemaVersion(
             topic, "schema_version", f"must be a whole number from 1 to {_LARGEST_VERSION:,}."
@@ -156,24 +156,24 @@ def schema_version_of(topic: str, version: int) -> int:
 
 
 def message_id_of(topic: str, message_id: UUID | str) -> UUID:
-    """The caller's own id: any UUID but the nil one."""
+    """Return the caller's message id as a UUID. Every UUID except the nil UUID is accepted."""
     try:
         chosen = message_id if isinstance(message_id, UUID) else UUID(message_id)
     except (ValueError, TypeError, AttributeError):
         chosen = None
     if chosen is None:
         raise InvalidMessageId(
-            topic, "message_id", "must be a UUID, or a string that reads as one."
+            topic, "message_id", "must be a UUID, or a string that contains one."
         )
     if chosen == _NIL:
         raise InvalidMessageId(
-            topic, "message_id", "must not be the nil UUID, which names nothing."
+            topic, "message_id", "must not be the nil UUID. Omit it to get a new id."
         )
     return chosen
 
 
 def aggregate_of(topic: str, aggregate: Aggregate) -> tuple[str, str]:
-    """Type and id as they are stored; two empty strings for an event without an aggregate."""
+    """Return the aggregate's type and id as strings. Both are empty if there is no aggregate."""
     if aggregate is None:
         return "", ""
     if isinstance(aggregate, Model):
@@ -190,10 +190,12 @@ def aggregate_of(topic: str, aggregate: Aggregate) -> tuple[str, str]:
             topic, "aggregate type", f"may have at most {AGGREGATE_TYPE_LENGTH} characters."
         )
     name = identifier_of(topic, "aggregate id", aggregate_id)
-    # Events of others have a subject without a type, or neither.
+    # A handler may forward another service's event, which can have an id without a type, or neither.
     if (not kind or not name) and (kind or not _is_passed_on()):
         raise InvalidIdentifier(
-            topic, "aggregate", "type and id must not be empty. Leave aggregate out for no order."
+            topic,
+            "aggregate",
+            "type and id must not be empty. Omit aggregate if order does not matter.",
         )
     return kind, name
 
@@ -203,25 +205,25 @@ def _of_instance(topic: str, instance: Model) -> tuple[str, Any]:
         raise InvalidIdentifier(
             topic,
             "aggregate",
-            "has no primary key any more, as after delete(): enqueue its event before delete(), in the same"
-            " transaction.",
+            "has no primary key any more, probably because it was deleted. Enqueue the event before"
+            " you call delete(), in the same transaction.",
         )
     if instance.pk is None:
         raise InvalidIdentifier(
             topic, "aggregate", "has no primary key yet: save it before you enqueue its event."
         )
-    # A proxy is the same thing under another name.
+    # An instance of a proxy model is the same aggregate as the instance of its concrete model.
     concrete = instance._meta.concrete_model or type(instance)
     return concrete._meta.label_lower, instance.pk
 
 
 def _is_object_id(value: object) -> bool:
-    """Whether it is the key of a document of MongoDB. Who has one has imported ``bson``."""
+    """Return whether the value is a MongoDB ``ObjectId``, without importing ``bson``."""
     return isinstance(value, getattr(sys.modules.get("bson"), "ObjectId", ()))
 
 
 def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
-    """An id as text: at most 255 bytes, no control characters."""
+    """Return an id as a string. It may have at most 255 bytes and no control characters."""
     if isinstance(value, str):
         text = _exact_text(value)
     elif _is_whole(value) or isinstance(value, UUID) or _is_object_id(value):
@@ -231,26 +233,26 @@ def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
         raise InvalidIdentifier(
             topic,
             field,
-            f"must be a string, a whole number or a UUID, not {kind}. For other keys pass"
-            " aggregate=(type, id) with the id as you want it written.",
+            f"must be a string, a whole number or a UUID, not {kind}. Convert it to a string. For"
+            " a model with another kind of primary key, pass aggregate=(type, id).",
         )
     if len(text) <= SHORT_STRING_BYTES and text.isascii() and text.isprintable():
         return text
     has_control = _CONTROL.search(text, 0, SHORT_STRING_BYTES)
-    problem = "must not hold control characters." if has_control else _too_long(text)
+    problem = "must not contain control characters." if has_control else _too_long(text)
     if problem is not None:
         raise InvalidIdentifier(topic, field, problem)
     return text
 
 
 def niceness_of(call: Any) -> int:
-    """Where a call of one of Django's tasks stands among those that are due: the lowest goes first."""
+    """Return the negated priority of a Django task. Among due tasks, the lowest value runs first."""
     priority = call.get("priority") if isinstance(call, dict) else None
     return -priority if isinstance(priority, int) and abs(priority) <= 100 else 0
 
 
 def sequence_of(topic: str, sequence: int | None) -> int | None:
-    """0 or more, within 63 bits; what a handler passes on may be negative."""
+    """Return the sequence if it is from 0 to 2^63 - 1. A handler may forward a negative one."""
     if sequence is None:
         return None
     smallest = -_LARGEST_SEQUENCE if _is_passed_on() else 0
@@ -262,10 +264,10 @@ def sequence_of(topic: str, sequence: int | None) -> int | None:
 def headers_of(
     topic: str, headers: Mapping[str, HeaderValue] | None
 ) -> tuple[dict[str, HeaderValue], str]:
-    """A copy of the caller's headers, and the same as JSON text.
+    """Return a validated copy of the caller's headers, and its JSON text.
 
-    A float becomes text, since clients for AMQP cut off its fraction: so the headers of a message that was
-    received can be passed on.
+    Floats are converted to strings, because AMQP clients truncate them. They are not refused, so
+    that a handler can forward the headers of a message that it received.
     """
     if not headers:
         return {}, "{}"
@@ -273,7 +275,8 @@ def headers_of(
         raise InvalidHeader(topic, "headers", "must be a dict of names and plain values.")
     if len(headers) > HEADERS_BYTES:
         reason = (
-            f"there are {len(headers):,} of them; together they may take {HEADERS_BYTES:,} bytes."
+            f"there are {len(headers):,} headers, but their total size is limited to"
+            f" {HEADERS_BYTES:,} bytes."
         )
         raise InvalidHeader(topic, "headers", reason)
     copied: dict[str, HeaderValue] = {
@@ -288,11 +291,13 @@ def headers_of(
 def due_of(
     topic: str, available_at: datetime | None, delay: timedelta | float | None
 ) -> tuple[datetime | None, timedelta]:
-    """When the message is due: at a time, or after a delay by the database's clock."""
+    """Return the validated due time and delay. A delay is measured by the database's clock."""
     if available_at is None and delay is None:
         return None, timedelta(0)
     if available_at is not None and delay is not None:
-        raise InvalidSchedule(topic, "available_at", "and delay exclude each other: pass one.")
+        raise InvalidSchedule(
+            topic, "available_at", "cannot be combined with delay. Pass only one of them."
+        )
     if available_at is not None:
         return _time_of(topic, available_at), timedelta(0)
     return None, _delay_of(topic, delay)
@@ -300,13 +305,13 @@ def due_of(
 
 def _time_of(topic: str, available_at: datetime) -> datetime:
     is_naive = isinstance(available_at, datetime) and timezone.is_naive(available_at)
-    if is_naive and not settings.USE_TZ:  # the wall clock of the project, as in all its fields
+    if is_naive and not settings.USE_TZ:  # Like Django's fields, assume the default time zone.
         available_at = timezone.make_aware(available_at, timezone.get_default_timezone())
     elif is_naive or not isinstance(available_at, datetime):
         raise InvalidSchedule(
             topic, "available_at", "must be a datetime with a time zone, such as timezone.now()."
         )
-    # datetime.max in a zone west of Greenwich cannot even be converted.
+    # Compare without converting, because datetime.max overflows in a time zone west of UTC.
     latest = datetime.now(UTC) + LONGEST_DELAY
     if not _EARLIEST <= available_at <= latest:
         raise InvalidSchedule(
@@ -319,7 +324,7 @@ def _delay_of(topic: str, delay: timedelta | float | None) -> timedelta:
     longest = LONGEST_DELAY.total_seconds()
     if isinstance(delay, timedelta) and timedelta(0) <= delay <= LONGEST_DELAY:
         return delay
-    # NaN is in no interval.
+    # NaN fails both comparisons, so it is refused too.
     if isinstance(delay, int | float) and not isinstance(delay, bool) and 0 <= delay <= longest:
         return timedelta(seconds=delay)
     raise InvalidSchedule(
@@ -344,21 +349,21 @@ def _too_long(text: str) -> str | None:
     except UnicodeEncodeError:
         size = None
     if size is None:
-        return "must be Unicode text: it holds half of a surrogate pair."
+        return "must be valid Unicode, but it contains half of a surrogate pair."
     if size > SHORT_STRING_BYTES:
-        return f"is {size:,} bytes long; AMQP carries at most {SHORT_STRING_BYTES}."
+        return f"is {size:,} bytes long; AMQP allows at most {SHORT_STRING_BYTES}."
     return None
 
 
-# A payload as JSON text that every database and every broker here can hold.
+# The payload.
 #
-# Decided before anything is sent to the database. The bounds are the same everywhere, so that what a
-# project accepts on SQLite is not refused on the server. Reasons name the place in the payload, never
-# a value; and functions that raise with a payload at hand hide their frame from error pages, which show
-# the locals of each (``__traceback_hide__``, as Django's and Sentry's honour it).
+# The limits are the same on every database, so a payload that works on SQLite also works in
+# production. Errors name the path in the payload, but never a value. Error pages show local
+# variables, so functions that hold a payload set ``__traceback_hide__``, which makes Django and
+# Sentry hide their frames.
 
-#: How deep objects and lists may lie in each other. MariaDB's JSON ends at 31; one level is left for
-#: the wrapper of a sealed member.
+#: How deeply objects and lists may be nested. MariaDB allows 31 levels, and one of them is reserved
+#: for the wrapper of an encrypted field.
 MAX_DEPTH = 30
 
 #: Payloads up to this size are always serialised, so that the error can give their exact size.
@@ -369,12 +374,12 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,39}")
 
 
 def event_type_of(topic: str, schema_version: int) -> EventType | None:
-    """The event type that the payload has to fit; None for a topic that nobody registered."""
+    """Return the event type that the payload must match, or None if the topic has none."""
     found = find_event_type(topic, schema_version)
     if found is not None:
         return found
     if (newest := latest_version(topic)) is not None:
-        # What it marks as personal would travel readable.
+        # Without an event type for this version, personal fields would be sent in plaintext.
         raise InvalidSchemaVersion(
             topic,
             "schema_version",
@@ -394,14 +399,14 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
 
 
 def check_marks(event_type: EventType, kind: type[Any], tree: Any) -> None:
-    """Refuse an instance of another class, a subclass for example, that marks more than the event type does."""
+    """Refuse an instance whose class marks more fields as personal than the event type does."""
     __traceback_hide__ = True
     if member := unprotected_member(kind, tree, event_type.sensitive_fields.protect):
         raise InvalidPayload(
             event_type.topic,
             "payload",
-            f"{kind.__name__} marks {member} as personal and the event type does not, so it would travel"
-            f" readable. Mark it in {event_type.definition.__name__}, or register {kind.__name__} as an"
+            f"{kind.__name__} marks {member} as personal and the event type does not, so it would be"
+            f" sent in plaintext. Mark it in {event_type.definition.__name__}, or register {kind.__name__} as an"
             " event type of its own.",
         )
 
@@ -409,10 +414,11 @@ def check_marks(event_type: EventType, kind: type[Any], tree: Any) -> None:
 def check_payload(
     event_type: EventType, tree: Any, aggregate_id: str, sequence: int | None
 ) -> None:
-    """Hold a payload, as JSON reads it back, against its event type.
+    """Validate a payload, decoded from its JSON text, against its event type.
 
-    Raises ``InvalidPayload`` where it breaks the schema, and ``InvalidIdentifier`` or ``InvalidSequence``
-    where it says otherwise than the event.
+    Raises ``InvalidPayload`` if the payload does not match the schema. Raises ``InvalidIdentifier``
+    or ``InvalidSequence`` if it contradicts the aggregate or the sequence that was passed to
+    ``enqueue``.
     """
     __traceback_hide__ = True
     topic, fields = event_type.topic, event_type.sensitive_fields
@@ -422,8 +428,8 @@ def check_payload(
     problems += map(str, event_type.clear.violations(tree))
     if problems:
         raise InvalidPayload(topic, "payload", "; ".join(problems) + ".")
-    # Without its aggregate an event has no order, and without its sequence nothing tells that it is
-    # stale: what the payload names must be given.
+    # If the payload contains the aggregate id or the sequence, the caller must pass them too. Without
+    # an aggregate the event is unordered, and without a sequence consumers cannot tell if it is stale.
     if pointer := event_type.aggregate_id:
         named = member_at(tree, pointer)
         if ("" if named is None else str(named)) != aggregate_id:
@@ -436,15 +442,17 @@ def check_payload(
 
 def _differs(argument: str, pointer: str, *, is_given: bool) -> str:
     if is_given:
-        return f"is not what the payload has at {pointer}."
+        return f"differs from the value at {pointer} in the payload. Pass that value."
     return f"is missing, but the payload has it at {pointer}. Pass enqueue(…, {argument}=…)."
 
 
 def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = False) -> None:
-    """Refuse what another service sealed in an event of its own, where it is no ``SealedMember`` any more.
+    """Refuse a field that another service encrypted for another event, if it is a plain dict.
 
-    ``is_copy``: the tree was written from an instance of a class, which keeps plain dictionaries. Others are
-    left alone in a service without a keyring: it may hand on what its readers open themselves.
+    A ``SealedMember`` is refused elsewhere. ``is_copy`` means that ``tree`` was built from an
+    instance of a class, in which such fields are always plain dicts. Other payloads are not checked
+    if the project has no keyring, because it may be forwarding fields that its consumers can
+    decrypt.
     """
     __traceback_hide__ = True
     if not is_copy and DEFAULT not in encryption_settings().providers:
@@ -461,23 +469,24 @@ def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = Fal
 
 def _sealed_elsewhere(kid: str | None, owner: str) -> str:
     return (
-        f"is sealed under the key {kid!r} of {owner}, which is missing here, and opens in the event it came in"
-        ' alone. Leave it out, or get the key: see OUTBOX_ENCRYPTION["TOPIC_KEYS"].'
+        f"is encrypted with the key {kid!r} of {owner}, which this project does not have. It can only"
+        " be decrypted as part of its original event. Remove the field, or get the key: see"
+        ' OUTBOX_ENCRYPTION["TOPIC_KEYS"].'
     )
 
 
 def _keeps_its_shape(topic: str, payload: Any, limit: int | None) -> bool:
-    """Return whether JSON keeps each key as it is, and every database that many levels."""
+    """Return whether JSON preserves every key, and every database accepts the payload's depth."""
     __traceback_hide__ = True
     estimate = SizeEstimate()
     return _is_shallow(topic, estimate, payload, limit, MAX_DEPTH) and estimate.keeps_its_shape
 
 
 def refuse_oversized(topic: str, value: Any) -> None:
-    """Refuse an instance, or the arguments of a task, that is far too large, before it is converted."""
+    """Refuse an instance or a task's arguments before converting them, if they are far too large."""
     __traceback_hide__ = True
     estimate = SizeEstimate(field_values(value.__class__))
-    # An instance need not become a level of JSON: pydantic's RootModel does not.
+    # Allow more levels here, because some instances add none in JSON, such as pydantic's RootModel.
     if not _is_shallow(topic, estimate, value, outbox_settings().max_message_bytes, 2 * MAX_DEPTH):
         raise InvalidPayload(topic, "payload", _TOO_DEEP)
 
@@ -485,9 +494,12 @@ def refuse_oversized(topic: str, value: Any) -> None:
 def _is_shallow(
     topic: str, estimate: SizeEstimate, value: Any, limit: int | None, levels: int
 ) -> bool:
-    """Return whether the value has at most that many levels. Raise ``MessageTooLarge`` far above the limit."""
+    """Return whether the value is nested at most ``levels`` deep.
+
+    Raises ``MessageTooLarge`` if the value is far larger than ``limit``.
+    """
     __traceback_hide__ = True
-    # Only the stored text decides about a payload near the limit: encrypted fields are stored without spaces.
+    # Near the limit only the stored text is reliable, because encrypted fields are stored compactly.
     budget = sys.maxsize if limit is None else 2 * limit + _ALWAYS_MEASURED
     try:
         remaining = estimate.remaining(value, budget, levels)
@@ -499,17 +511,18 @@ def _is_shallow(
 
 
 def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | None = None) -> str:
-    """The payload as JSON. Raises ``InvalidPayload`` where some reader could not read it back.
+    """Return the payload as JSON text, or raise ``InvalidPayload`` if it cannot be stored.
 
-    In an event that a handler passes on, U+FFFD stands for the characters that no database holds.
-    A payload that is far larger than ``limit`` bytes raises ``MessageTooLarge`` without being serialised.
+    If a handler enqueues an event, characters that databases cannot store are replaced with U+FFFD,
+    because the handler may be forwarding them. A payload that is far larger than ``limit`` bytes
+    raises ``MessageTooLarge`` without being serialised.
     """
     __traceback_hide__ = True
     try:
         text = write_json(payload) if _keeps_its_shape(topic, payload, limit) else None
     except (TypeError, ValueError, RecursionError, OverflowError):
         text = None
-    # Raised outside of the handler: a chained error of json or of a codec may hold the value.
+    # Raise outside the except block, because the original error may contain the value.
     if text is None:
         raise InvalidPayload(topic, "payload", next(_problems(payload), _TOO_DEEP))
     if _may_be_unstorable(text):
@@ -530,12 +543,12 @@ def _storable(escape: re.Match[str]) -> str:
 
 
 def byte_length(text: str) -> int:
-    """How many bytes of UTF-8 the text takes."""
+    """Return the size of the text in bytes, encoded as UTF-8."""
     return len(text) if text.isascii() else len(text.encode())
 
 
 class _Encoder(DjangoJSONEncoder):
-    """Django's encoder, which alone would store ``Decimal("NaN")`` as a string."""
+    """Django's JSON encoder, except that it refuses ``Decimal("NaN")`` and accepts an ObjectId."""
 
     def default(self, o: Any) -> Any:
         if isinstance(o, Decimal) and not o.is_finite():
@@ -543,12 +556,12 @@ class _Encoder(DjangoJSONEncoder):
         return str(o) if _is_object_id(o) else super().default(o)
 
 
-# Separators as jsonb writes them, so that the size is the size as stored.
+# The default separators are those that jsonb writes, so the text has the size of the stored value.
 write_json = _Encoder(ensure_ascii=False, allow_nan=False).encode
 
 
 def _may_be_unstorable(text: str) -> bool:
-    """Whether a NUL or half of a surrogate pair may be in it, which no JSON column holds."""
+    """Return whether the text may contain NUL or an unpaired surrogate, which cannot be stored."""
     try:
         byte_length(text)
     except UnicodeEncodeError:
@@ -557,13 +570,13 @@ def _may_be_unstorable(text: str) -> bool:
 
 
 _TOO_DEEP = (
-    f"is nested more than {MAX_DEPTH} levels deep, or contains itself. MariaDB stores no deeper"
-    " JSON: write the inner part as text, with json.dumps()."
+    f"is nested more than {MAX_DEPTH} levels deep, or contains itself. MariaDB cannot store"
+    " deeper JSON. Convert the inner part to a string with json.dumps()."
 )
 
 
 def _problems(payload: Any) -> Iterator[str]:
-    """Why the payload is refused, each with its place; not its depth, at which the search ends."""
+    """Yield each reason to refuse the payload, with its path. Stop if it is nested too deeply."""
     for path, value in _members(payload):
         if len(path) >= MAX_DEPTH and isinstance(value, _CONTAINERS):
             return
@@ -575,15 +588,15 @@ def _problems(payload: Any) -> Iterator[str]:
 def _reason(path: tuple[Any, ...], value: Any) -> str | None:
     if path and not isinstance(path[-1], str | _Position):
         kind = type(path[-1]).__name__
-        return f"a key is of type {kind}. JSON keys are strings: write str(key) yourself."
+        return f"a key is of type {kind}. JSON keys must be strings. Convert it with str(key)."
     if isinstance(value, SealedMember):
         return _sealed_elsewhere(value.kid, repr(value.source))
-    # Keys and values alike: a key is looked at with the member that it leads to.
+    # Check the value and the key under which it is stored.
     for string in (path[-1] if path else "", value):
         if isinstance(string, str) and "\0" in string:
             return "a NUL character (U+0000) cannot be stored in a database."
         if isinstance(string, str) and _SURROGATE.search(string):
-            return "half of a surrogate pair is no character of UTF-8."
+            return "half of a surrogate pair cannot be encoded as UTF-8."
     if isinstance(value, _CONTAINERS):
         return None
     if isinstance(value, float) and not math.isfinite(value):
@@ -599,7 +612,7 @@ def _reason(path: tuple[Any, ...], value: Any) -> str | None:
 
 
 class _Position(int):
-    """An index into a list, told apart from an int that is used as a key."""
+    """A list index in a path. The class distinguishes it from an int that is a dict key."""
 
 
 def _members(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
@@ -613,7 +626,7 @@ def _members(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any
 
 
 def _place(path: tuple[Any, ...]) -> str:
-    """The path as a JSON pointer (RFC 6901). A key that is no plain name may be data: it is masked."""
+    """Format the path as a JSON pointer (RFC 6901). Unusual keys may be data and are masked."""
     if not path:
         return ""
     return "at " + "".join(f"/{_shown(step)}" for step in path) + ": "

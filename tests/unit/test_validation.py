@@ -82,7 +82,7 @@ def test_a_model_instance_is_its_label_and_primary_key():
 def test_an_instance_that_was_deleted_is_not_to_be_saved():
     deleted = Invoice(pk=None)
     deleted._state.adding = False
-    with pytest.raises(InvalidIdentifier, match=r"before delete\(\)"):
+    with pytest.raises(InvalidIdentifier, match=r"delete\(\)"):
         validation.aggregate_of("a", deleted)
 
 

@@ -290,7 +290,7 @@ def test_a_damaged_member_is_reported_and_stays(database, settings):
     ],
 )
 def test_a_payload_that_contradicts_its_event_is_refused(database, options, error):
-    with transaction.atomic(), pytest.raises(error, match="is not what the payload has at /"):
+    with transaction.atomic(), pytest.raises(error, match=r"at /(id|version) "):
         enqueue(TOPIC, {"id": 7, "version": 3}, **{**OF_PERSON, **options})
     assert enqueued().sequence == 3
 

@@ -146,7 +146,7 @@ def test_a_sealed_member_is_not_passed_on_in_an_event_of_ones_own(database, any_
     payload = handled(received())
     with transaction.atomic():
         for topic in ("invoice.booked", TOPIC):
-            with pytest.raises(InvalidPayload, match=r"at /customer: is sealed .* of '/billing'"):
+            with pytest.raises(InvalidPayload, match=r"at /customer: .* of '/billing'"):
                 enqueue(topic, payload)
         assert not OutboxMessage.objects.exists()
 
@@ -172,7 +172,7 @@ def test_a_sealed_member_is_not_passed_on_within_an_instance(database, any_ring,
         for anything in (payload["customer"], payload, {"lines": [payload]}):
             with (
                 transaction.atomic(),
-                pytest.raises(InvalidPayload, match=r"at /anything.* is sealed under .*'2026a'"),
+                pytest.raises(InvalidPayload, match=r"at /anything.*'2026a'"),
             ):
                 enqueue("invoice.copied", copied(anything=anything))
     finally:
@@ -185,7 +185,7 @@ def test_a_body_with_sealed_members_is_handed_on_as_the_same_event_alone(databas
     message = received()
     with transaction.atomic():
         enqueue(TOPIC, json.loads(message.body), message_id=message.id)
-        with pytest.raises(InvalidPayload, match="at /customer: is sealed"):
+        with pytest.raises(InvalidPayload, match=r"at /customer: .*TOPIC_KEYS"):
             enqueue(TOPIC, json.loads(message.body))
 
 

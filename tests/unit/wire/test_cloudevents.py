@@ -256,7 +256,7 @@ def test_the_structured_form_is_read_where_it_is_json(text):
 def test_what_is_no_number_in_json_is_refused(number):
     with pytest.raises(MalformedMessage, match=r"body is not JSON: (NaN|-?Infinity|a number) is"):
         parse_structured(f'{{"id": "1", "type": "a.b", "data": [{number}]}}')
-    with pytest.raises(ValueError, match=r"no JSON number|beyond"):
+    with pytest.raises(ValueError, match=r"JSON number|float"):
         _ = message_from(REQUIRED, f'{{"total": {number}}}').payload
 
 
