@@ -1,4 +1,4 @@
-"""The app: registers checks and finds the projects' event types and consumers."""
+"""The app configuration, which registers checks and auto-discovers event types and consumers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django_outbox.conf import task_backends
 
 
 class OutboxConfig(AppConfig):
-    """``INSTALLED_APPS = ["django_outbox", …]``."""
+    """The configuration that Django uses when ``"django_outbox"`` is in ``INSTALLED_APPS``."""
 
     name = "django_outbox"
     label = "django_outbox"
@@ -20,8 +20,9 @@ class OutboxConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Import ``events.py`` and ``consumers.py`` of every installed app, as the admin does its own."""
-        from django_outbox.checks import register_checks  # needs the models
+        """Register the checks, and import ``events.py`` and ``consumers.py`` from every app."""
+        # This import needs the models to be loaded.
+        from django_outbox.checks import register_checks
 
         log_safety.install()
         register_checks()

@@ -1,8 +1,8 @@
-"""The settings: one frozen, typed, validated object over ``settings.OUTBOX``.
+"""Parse and validate ``settings.OUTBOX`` into an immutable, typed object.
 
-Read at first use and again after Django's ``setting_changed``; never at import. Everything that is
-wrong is found at once and reported together, with a guess where a key is misspelt. No text holds a value
-that could be a secret.
+The setting is read on first use and again after Django's ``setting_changed`` signal, never at
+import time. All problems are reported together, and a misspelt key gets a suggestion. Error
+messages never include a value that could be a secret.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LOCAL_PUBLISHER = "django_outbox.publishers.local.LocalPublisher"
 
 T = TypeVar("T")
 Problem: TypeAlias = tuple[str, str]
-"""What is wrong, and what to do about it."""
+"""A description of an invalid setting, and a hint on how to fix it."""
 
 
 @dataclass(frozen=True)
@@ -67,16 +67,19 @@ class OutboxSettings:
     consumers: ConsumerSettings = field(default_factory=ConsumerSettings)
     celery: CelerySettings = field(default_factory=CelerySettings)
     topology: Any = field(default_factory=dict)
-    """As it was written: rabbitmq/topology.py reads it."""
+    """The unparsed value of the setting. rabbitmq/topology.py parses it."""
 
     @property
     def outage(self) -> RetryPolicy:
-        """How long a consumer waits before it tries a broker or a database again that is down."""
+        """The retry delays that a consumer uses while the broker or the database is down."""
         return RetryPolicy(base=timedelta(seconds=1), cap=self.breaker_cap)
 
 
 def outbox_settings() -> OutboxSettings:
-    """The settings in force. Raises ``ImproperlyConfiguredOutbox`` naming every key that is wrong."""
+    """Return the current outbox settings.
+
+    :raises ImproperlyConfiguredOutbox: If the settings are invalid. It names every invalid key.
+    """
     parsed, problems = _read()
     if problems:
         raise settings_error(problems)
@@ -84,12 +87,12 @@ def outbox_settings() -> OutboxSettings:
 
 
 def settings_error(problems: Iterable[Problem]) -> ImproperlyConfiguredOutbox:
-    """The error for wrong settings: a line for each problem, with its hint."""
+    """Return an exception whose message has one line for each problem and its hint."""
     return ImproperlyConfiguredOutbox("\n".join(" ".join(each).strip() for each in problems))
 
 
 def settings_problems() -> list[Problem]:
-    """All that is wrong with ``settings.OUTBOX``, as (problem, hint), for the system checks."""
+    """Return a (problem, hint) pair for each error in ``settings.OUTBOX``, for system checks."""
     return list(_read()[1])
 
 
@@ -104,12 +107,16 @@ def _read() -> tuple[OutboxSettings, tuple[Problem, ...]]:
     return parsed, tuple(reader.problems)
 
 
-#: Routes of rows that are no events, with their publishers. They stand before those of the settings.
+#: The routes and publishers for rows that are not events, such as Celery task messages. These
+#: routes take precedence over the routes in the settings.
 _added: dict[Route, PublisherConfig] = {}
 
 
 def add_route(route: Route, publisher: PublisherConfig) -> None:
-    """Have this process relay another kind of rows. Can be called before Django has its settings."""
+    """Add a route so that relays in this process publish an additional kind of row.
+
+    You can call this function before Django's settings are configured.
+    """
     _added[route] = publisher
     _read.cache_clear()
 
@@ -122,12 +129,15 @@ def _reset(*, setting: str, **kwargs: Any) -> None:
 setting_changed.connect(_reset, dispatch_uid="django_outbox.conf")
 
 
-#: The backend of Django's own tasks that sends them through the outbox.
+#: The path of the backend that sends Django's built-in tasks through the outbox.
 TASK_BACKEND = "django_outbox.django_tasks.OutboxBackend"
 
 
 def task_backends() -> dict[str, Mapping[str, Any]]:
-    """The ``OPTIONS`` of each ``TASK_BACKEND`` or subclass of it in Django's setting ``TASKS``, by alias."""
+    """Return the ``OPTIONS`` of each outbox backend in Django's ``TASKS`` setting, by alias.
+
+    Subclasses of the outbox backend are included.
+    """
     backends = getattr(django_settings, "TASKS", None)
     return {
         alias: params.get("OPTIONS", {})
@@ -148,7 +158,7 @@ def _is_task_backend(path: object) -> bool:
 
 
 def task_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
-    """The option ``SEAL`` of such a backend, and what is wrong with its options."""
+    """Return a task backend's ``SEAL`` option, and the problems found in its options."""
     container = SettingsReader({"OPTIONS": options}, f"TASKS[{alias!r}]")
     reader = container.section("OPTIONS", '{"SEAL": True}')
     seal = reader.read("SEAL", flag, False)
@@ -164,7 +174,7 @@ def task_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
 
 
 class WrongValue(Exception):
-    """What is wrong with a value, said without the value, and a hint."""
+    """Raised for an invalid setting value. It holds a description and a hint, never the value."""
 
     def __init__(self, what: str, hint: str = "") -> None:
         super().__init__(what)
@@ -172,7 +182,7 @@ class WrongValue(Exception):
 
 
 class SettingsReader:
-    """Reads the keys of one dict, and collects what is wrong instead of stopping at it."""
+    """A reader for one settings dict that collects all problems instead of raising the first."""
 
     def __init__(
         self, options: Mapping[str, Any], where: str, problems: list[Problem] | None = None
@@ -184,7 +194,10 @@ class SettingsReader:
     def read(
         self, key: str, convert: Callable[[Any], T], default: T, *, required: str | None = None
     ) -> T:
-        """The key's value. ``required``: the hint for the case that it is missing."""
+        """Return the converted value of the key, or ``default`` if it is missing or invalid.
+
+        If ``required`` is given, a missing key is recorded as a problem with that text as its hint.
+        """
         self._known.add(key)
         if key not in self.options:
             if required is not None:
@@ -197,7 +210,7 @@ class SettingsReader:
             return default
 
     def section(self, key: str, example: str) -> SettingsReader:
-        """The reader of a dict within, empty where there is none."""
+        """Return a reader for the nested dict at ``key``. A missing dict is treated as empty."""
         none: Mapping[str, Any] = {}
         options = self.read(key, partial(_dict, example=example), none)
         return SettingsReader(options, f"{self.where}[{key!r}]", self.problems)
@@ -209,12 +222,12 @@ class SettingsReader:
                 self.add(*unknown_key(self.where, key, {*self._known, *known}))
 
     def add(self, problem: str, hint: str = "") -> None:
-        """Note a problem."""
+        """Record a problem and the hint on how to fix it."""
         self.problems.append((problem, hint))
 
 
 def unknown_key(container: str, key: object, known: Collection[str]) -> Problem:
-    """The problem and the hint for a key that does not exist, with the nearest that does."""
+    """Return the problem and the hint for an unknown key, suggesting the most similar known key."""
     close = difflib.get_close_matches(str(key), known, n=1)
     guess = f" Did you mean {close[0]!r}?" if close else ""
     return (
@@ -223,25 +236,25 @@ def unknown_key(container: str, key: object, known: Collection[str]) -> Problem:
     )
 
 
-# The settings that are a plain value. Each function returns it typed, or raises ``WrongValue``.
+# Converters for simple settings. Each returns the typed value or raises ``WrongValue``.
 
 
 def text(value: Any) -> str:
-    """A non-empty string."""
+    """Return the value if it is a non-empty string."""
     if not isinstance(value, str) or not value:
         raise WrongValue("must be a non-empty string.")
     return value
 
 
 def flag(value: Any) -> bool:
-    """True or False."""
+    """Return the value if it is True or False."""
     if not isinstance(value, bool):
         raise WrongValue("must be True or False.", "With django-environ read it by env.bool(…).")
     return value
 
 
 def seconds(value: Any) -> float:
-    """An option that is a time: a timedelta or a number of seconds, above zero."""
+    """Convert a timedelta or a number to seconds. It must be positive and at most one day."""
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, (int, float)):
@@ -252,7 +265,7 @@ def seconds(value: Any) -> float:
 
 
 def whole(least: int) -> Callable[[Any], int]:
-    """Converts a whole number that is not below ``least``."""
+    """Return a converter that accepts integers from ``least`` to 10,000."""
 
     def convert(value: Any) -> int:
         if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= 10_000:
@@ -340,7 +353,8 @@ _WAKEUPS: tuple[Literal["auto", "notify", "poll"], ...] = ("auto", "notify", "po
 _PUBLISHED_BY = ("relay", "debezium")
 _SEEN_IN: tuple[Literal["table", "cache"], ...] = ("table", "cache")
 _OUTSIDE_TRANSACTION: tuple[Literal["send", "enqueue", "error"], ...] = ("send", "enqueue", "error")
-#: By key; the attribute of ``OutboxSettings`` has the same name, in lower case.
+#: The converter for each simple setting. The matching attribute of ``OutboxSettings`` is the
+#: setting's name in lower case.
 _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "DATABASE": _alias,
     "REQUIRE_EVENT_TYPES": flag,
@@ -507,7 +521,10 @@ def _celery(reader: SettingsReader) -> CelerySettings:
 
 
 def pattern_list(value: Any, wanted: str = 'patterns: ["reports.*"]') -> tuple[str, ...]:
-    """A list of patterns. ``wanted``: how the error names them, with an example."""
+    """Validate a list of patterns and return it as a tuple.
+
+    ``wanted`` describes the expected patterns in the error message, and includes an example.
+    """
     if isinstance(value, str) or not isinstance(value, Sequence):
         raise WrongValue(f"must be a list of {wanted}.")
     for pattern in value:

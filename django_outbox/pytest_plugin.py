@@ -1,6 +1,6 @@
-"""Fixtures for the tests of projects that use the outbox.
+"""Pytest fixtures for projects that use the outbox.
 
-Loaded by pytest before Django is configured, so nothing of Django is imported here.
+Pytest loads this module before Django is configured, so Django is imported only inside functions.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ _DATABASES_POSITION: Final = 2
 
 @pytest.fixture
 def outbox(request: pytest.FixtureRequest, _django_outbox_db: None) -> Outbox:
-    """The outbox as a test sees it: ``messages``, ``drain()``, ``assert_enqueued(topic, payload)``.
+    """Provide an ``Outbox`` object for inspecting and publishing the messages of a test.
 
-    Gives access to the test database as pytest-django's ``db`` does, unless the test has asked for
-    another form of it (``transactional_db``, ``@pytest.mark.django_db(...)``). Starts with an empty
-    ``locmem.outbox``.
+    The fixture gives the test database access, like pytest-django's ``db`` fixture. If the test
+    uses ``transactional_db`` or ``@pytest.mark.django_db(...)``, that choice applies instead. The
+    fixture also empties ``locmem.outbox`` before the test.
     """
     from django_outbox.publishers import locmem
     from django_outbox.testing import Outbox, _GuardedOutbox
@@ -30,7 +30,8 @@ def outbox(request: pytest.FixtureRequest, _django_outbox_db: None) -> Outbox:
     locmem.outbox.clear()
     if "db" in request.node.fixturenames:
         return Outbox()
-    # Requested by getfixturevalue(), which is too late for pytest-django to create a test database.
+    # The test requested this fixture with getfixturevalue(). That is too late for pytest-django to
+    # create a test database.
     guarded = _GuardedOutbox(
         "Name the outbox fixture as an argument of the test, or mark the test with"
         " @pytest.mark.django_db."
@@ -41,9 +42,11 @@ def outbox(request: pytest.FixtureRequest, _django_outbox_db: None) -> Outbox:
 
 @pytest.fixture
 def _django_outbox_db(db: None) -> None:
-    """Depend on ``db`` by an argument: pytest-django decides at collection which databases it creates.
+    """Request the ``db`` fixture, so that pytest-django creates a test database.
 
-    The name also tells tests that use our ``outbox`` from those that use a project's fixture of that name.
+    ``db`` must be an argument, because pytest-django chooses the databases when it collects the
+    tests. This fixture's name also distinguishes tests that use our ``outbox`` fixture from tests
+    that use a project's own fixture of the same name.
     """
 
 
@@ -62,7 +65,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _needed_aliases() -> list[str]:
-    """Return the aliases of outbox, inbox and ``default``, or none if the outbox is in ``default``."""
+    """Return the database aliases of the outbox and the inbox, together with ``default``.
+
+    Return an empty list if the outbox is in the ``default`` database.
+    """
     try:
         from django.db import DEFAULT_DB_ALIAS, router
 
@@ -72,5 +78,6 @@ def _needed_aliases() -> list[str]:
         if outbox_alias() == DEFAULT_DB_ALIAS:
             return []
         return sorted({DEFAULT_DB_ALIAS, outbox_alias(), router.db_for_write(ProcessedMessage)})
-    except Exception:  # wrong settings, or a router that needs a request: each test reports that
+    except Exception:
+        # The settings are invalid, or a router needs a request. Each test will report the error.
         return []

@@ -1,8 +1,8 @@
-"""For the tests of projects that use the outbox: assert what was enqueued, and publish it.
+"""Test helpers for asserting which messages were enqueued, and for publishing them.
 
-The same object for both styles: the fixture ``outbox`` of the pytest plugin, and ``self.outbox`` of a
-``TestCase`` with ``OutboxTestMixin``. It reads the table itself, so it works inside ``TestCase``'s
-transaction and sees what a rollback takes back.
+With pytest, use the ``outbox`` fixture. In a ``TestCase``, add ``OutboxTestMixin`` and use
+``self.outbox``. Both are ``Outbox`` objects. They read the outbox table directly, so they work
+inside the transaction of a ``TestCase`` and do not see messages that were rolled back.
 """
 
 from __future__ import annotations
@@ -43,23 +43,24 @@ from django_outbox.signals import consumer_failed
 from django_outbox.validation import check_class, json_text, topic_of_class
 from django_outbox.waiting import was_cancelled
 
-#: How much of what was enqueued a failing assertion shows.
+#: Limits on the number of messages and of payload characters that a failed assertion prints.
 _MESSAGES_SHOWN = 20
 _PAYLOAD_SHOWN = 1_000
 
-#: What no consumer here takes goes to other services, which a test does not have.
+#: Confirm messages that no local consumer handles. They are meant for other services, which do not
+#: run in a test.
 _LOCAL = {"WITHOUT_CONSUMER": "confirm"}
 _ANYTHING: Any = object()
-#: The ceiling below which pauses before a retry are chosen by chance.
+#: The upper limit of the random retry delay. It is so high that no retry is due during a test.
 _NEVER_IN_A_TEST = timedelta(days=365)
 
 
 class Outbox:
-    """The outbox as a test sees it."""
+    """A test helper that inspects and publishes the messages in the outbox table."""
 
     @property
     def messages(self) -> list[OutboxMessage]:
-        """Every message in the table, whatever its status, in the order of enqueueing."""
+        """All messages in the outbox table, with any status, in the order they were enqueued."""
         return list(self._rows().order_by("id"))
 
     @property
@@ -74,18 +75,21 @@ class Outbox:
         *,
         count: int | None = None,
     ) -> OutboxMessage:
-        """At least one message of this topic was enqueued, or exactly ``count``; returns the last.
+        """Assert that a message with this topic was enqueued, and return the last match.
 
-        Instead of the topic you can pass the class of an event type, or an instance, which is then the
-        payload too. Only messages of that class's version match.
-
-        A ``payload`` may name only the members that matter: objects match when each member named
-        is there and matches, everything else must be equal. Dates, Decimals and UUIDs are compared
-        as they are written, and sealed members by what they hold. For equality compare the
-        ``payload`` of the message that is returned.
-
-        Raises ``AssertionError``, which shows what was enqueued with its payloads as stored, and no
-        value of a personal member; and ``EncryptionError`` where the key of a sealed one is missing.
+        :param topic: A topic, the class of an event type, or an instance of such a class. With a
+            class or an instance, only messages in that class's version match. An instance is also
+            used as the expected payload.
+        :param payload: The expected payload. A dict needs to contain only the fields that you want
+            to check. All other values must be equal. Dates, decimals and UUIDs are compared in
+            their JSON form, and encrypted fields are decrypted first. To check the whole payload,
+            compare the ``payload`` of the returned message.
+        :param count: The exact number of messages that must match. By default, one or more must.
+        :returns: The matching ``OutboxMessage`` that was enqueued last.
+        :raises AssertionError: If no message matches, or if the number of matches is not ``count``.
+            The error lists the stored messages, without the values of personal fields.
+        :raises EncryptionError: If the key for an encrypted field is missing.
+        :raises ValueError: If ``count`` is less than 1.
         """
         __tracebackhide__ = True
         if count is not None and count < 1:
@@ -111,7 +115,12 @@ class Outbox:
         return found[-1]
 
     def assert_nothing_enqueued(self, topic: str | type[Any] | None = None) -> None:
-        """No message is in the table, or none of this topic, or none of the topic of this class."""
+        """Assert that no message was enqueued. Cancelled messages are ignored.
+
+        :param topic: A topic, or the class of an event type. If you pass one, only messages with
+            that topic are checked.
+        :raises AssertionError: If a message was enqueued.
+        """
         __tracebackhide__ = True
         if isinstance(topic, type):
             topic = topic_of_class(topic)
@@ -130,22 +139,31 @@ class Outbox:
         out_of_order: bool = False,
         failing_first: bool = False,
     ) -> list[Message]:
-        """Publish what is due, and what that causes, until nothing is due; returns what was published.
+        """Publish all due messages, including those that consumers enqueue in the meantime.
 
-        Without ``publisher`` this process's own consumers are called, whatever ``OUTBOX`` says: a
-        test reaches no broker by accident, and calls of Celery's tasks stay where they are. Each
-        message is tried once. Raises ``AssertionError``
-        where one was not confirmed, unless ``allow_failures``; it is then pending with a later due
-        time, or dead, and ``make_due`` lets the next ``drain`` try it again.
+        Each message is tried once. A message that fails is either scheduled for a retry or marked
+        as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Celery task
+        messages are not published and stay in the table.
 
-        What may happen to any message on its way can be made to happen, also together. ``twice``: each
-        arrives again after it was handled. ``late``: ``created_at`` lies that much further back.
-        ``out_of_order``: what was published last arrives first, and what fails then is not tried again.
-        ``failing_first``: consumers do their work, lose what it wrote to the database as in a crash
-        before the commit, and get the message again.
+        ``twice``, ``late``, ``out_of_order`` and ``failing_first`` simulate delivery problems that
+        occur in production. You can combine them.
+
+        :param publisher: The publisher to use. By default, the consumers in this process are called
+            directly, regardless of the ``OUTBOX`` setting, so that a test cannot reach a broker by
+            accident.
+        :param allow_failures: If true, do not raise an error when a message fails.
+        :param twice: If true, deliver each message again after it was handled.
+        :param late: Move the ``created_at`` of each delivered message back by this duration.
+        :param out_of_order: If true, deliver the messages in reverse order. Messages that fail in
+            this mode are not retried.
+        :param failing_first: If true, run the consumers, roll back their database changes as if
+            they had crashed before the commit, and then deliver the message again.
+        :returns: The messages that were published.
+        :raises AssertionError: If a message was not published and ``allow_failures`` is false.
         """
         __tracebackhide__ = True
-        # First, so that a test that may not use this database fails before a relay exists.
+        # Query the table first, so that a test without access to this database fails before a relay
+        # is created.
         self._leave_to_relays()
         recorder = _Recorder(
             LocalPublisher("local", _LOCAL) if publisher is None else publisher,
@@ -169,7 +187,10 @@ class Outbox:
         return recorder.published
 
     def make_due(self) -> int:
-        """Make scheduled and retried messages due now; returns how many there were."""
+        """Make all scheduled messages and all messages that wait for a retry due now.
+
+        :returns: The number of messages that were changed.
+        """
         return (
             self._rows()
             .pending()
@@ -178,13 +199,13 @@ class Outbox:
         )
 
     def clear(self) -> None:
-        """Forget what was enqueued and published so far: the table and ``locmem.outbox``."""
+        """Delete all messages and their keys from the database, and empty ``locmem.outbox``."""
         self._rows().delete()
         MessageKey.objects.using(outbox_alias()).delete()
         locmem.outbox.clear()
 
     def _leave_to_relays(self) -> bool:
-        """Make pending what Debezium would publish. False: there was nothing."""
+        """Turn messages meant for Debezium into pending events. Return whether there were any."""
         captured = self._rows().published().filter(kind=Kind.DEBEZIUM)
         return captured.update(kind=Kind.EVENT, status=Status.PENDING, published_at=None) > 0
 
@@ -193,7 +214,10 @@ class Outbox:
 
 
 class _GuardedOutbox(Outbox):
-    """The outbox of a test that did not declare its database, and so may be connected to the real one."""
+    """An ``Outbox`` that raises an error instead of using a database that is not a test database.
+
+    It is used in tests that did not declare that they need a database.
+    """
 
     def __init__(self, remedy: str) -> None:
         self._remedy = remedy
@@ -225,12 +249,15 @@ def _is_test_database(alias: str) -> bool:
 
 
 class OutboxTestMixin:
-    """``class InvoiceTests(OutboxTestMixin, TestCase)``: gives the tests ``self.outbox``."""
+    """A mixin that gives a Django test case an ``Outbox`` object as ``self.outbox``.
+
+    List it before the test case class: ``class InvoiceTests(OutboxTestMixin, TestCase)``.
+    """
 
     outbox: ClassVar[Outbox] = Outbox()
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Guard the outbox of a class for which test runners do not reliably create a test database."""
+        """Protect the real outbox if the test runner may not create a database for this class."""
         super().__init_subclass__(**kwargs)
         if type(cls.outbox) in (Outbox, _GuardedOutbox):
             remedy = f"Derive {cls.__name__} from django.test.TestCase or TransactionTestCase."
@@ -244,10 +271,10 @@ class OutboxTestMixin:
 
 
 class ScriptedPublisher(InProcessPublisher):
-    """Answers as a test tells it to, and keeps what it was given.
+    """A publisher for tests that records messages and returns the outcomes that the test chooses.
 
-    ``script`` decides about each message by returning an ``Outcome``. Without one, everything is
-    confirmed.
+    :param script: A function that takes a message and returns its ``Outcome``. By default, every
+        message is confirmed.
     """
 
     def __init__(self, script: Callable[[Message], Outcome] | None = None) -> None:
@@ -256,7 +283,10 @@ class ScriptedPublisher(InProcessPublisher):
         self.is_down = False
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """One receipt a message, by the script; while ``is_down``, nothing is received."""
+        """Return a receipt for each message, with the outcome that ``script`` chooses.
+
+        While ``is_down`` is true, no message is recorded and every outcome is ``BROKER_DOWN``.
+        """
         if self.is_down:
             return [Receipt(m.id, Outcome.BROKER_DOWN, "scripted") for m in messages]
         self.received.extend(messages)
@@ -268,12 +298,12 @@ class ScriptedPublisher(InProcessPublisher):
         return receipts
 
     def probe(self) -> str:
-        """Whether the test has taken the broker down."""
+        """Return an error text if ``is_down`` is true, and an empty string otherwise."""
         return "scripted" if self.is_down else ""
 
 
 def _for_draining(settings: OutboxSettings) -> OutboxSettings:
-    """The settings with events alone, and pauses before a retry so long that none, chance as they are, ends in a test."""
+    """Return settings that route only events and that delay retries beyond the end of a test."""
     retry = settings.retry
     retry = replace(retry, base=_NEVER_IN_A_TEST, cap=_NEVER_IN_A_TEST)
     routes = settings.routes.of_kind(*EVENT_KINDS)
@@ -282,7 +312,7 @@ def _for_draining(settings: OutboxSettings) -> OutboxSettings:
 
 @contextmanager
 def _raised_by_consumers() -> Iterator[list[Exception]]:
-    """What handlers raise while the block lasts, so that a test shows where."""
+    """Collect the exceptions that handlers raise, so that a failed test can show a traceback."""
     errors: list[Exception] = []
 
     def remember(error: Exception, **kwargs: Any) -> None:
@@ -297,7 +327,7 @@ def _raised_by_consumers() -> Iterator[list[Exception]]:
 
 @contextmanager
 def _rolled_back(messages: Sequence[Message]) -> Iterator[None]:
-    """Take back what the consumers of these messages write while the block lasts."""
+    """Roll back the database changes that these messages' consumers make inside the block."""
     consumers = [each for message in messages for each in consumers_for(message.topic)]
     with ExitStack() as transactions:
         for alias in sorted({outbox_alias(), *map(inbox_alias, consumers)}):
@@ -306,7 +336,7 @@ def _rolled_back(messages: Sequence[Message]) -> Iterator[None]:
 
 
 class _Recorder(InProcessPublisher):
-    """Passes messages on to a publisher, as badly as asked for, and remembers what became of them."""
+    """A publisher wrapper that simulates delivery problems and records each message's outcome."""
 
     def __init__(
         self,
@@ -337,13 +367,14 @@ class _Recorder(InProcessPublisher):
                 for each in messages
             ]
         if self._out_of_order:
-            # The relay sends an aggregate's next message only once this one is confirmed.
+            # Confirm the messages now and deliver them later, because the relay sends an
+            # aggregate's next message only after the previous one is confirmed.
             self._held += messages
             return [Receipt(each.id, Outcome.CONFIRMED) for each in messages]
         return self._deliver(messages)
 
     def deliver_held(self) -> bool:
-        """Deliver what was held back, the last first. False: there was nothing."""
+        """Deliver the buffered messages in reverse order. Return whether there were any."""
         held, self._held = self._held[::-1], []
         if held:
             self._deliver(held)
@@ -384,7 +415,7 @@ def _is_of(message: OutboxMessage, topic: str, versions: set[int]) -> bool:
 
 
 def _opened(message: OutboxMessage) -> Any:
-    """A copy of the payload with its sealed members open."""
+    """Return a copy of the payload with its encrypted fields decrypted."""
     payload = deepcopy(message.payload)
     for member in sealed_members(payload):
         clear = open_member(
@@ -399,7 +430,11 @@ def _opened(message: OutboxMessage) -> Any:
 
 
 def _matches(wanted: Any, found: Any) -> bool:
-    """Whether each member that is wanted is there. Lists and plain values must be equal in full."""
+    """Return whether ``found`` matches ``wanted``.
+
+    A dict in ``found`` may have additional keys. Lists must have the same length and matching
+    items, and all other values must be equal.
+    """
     if isinstance(wanted, dict):
         return isinstance(found, dict) and all(
             name in found and _matches(value, found[name]) for name, value in wanted.items()

@@ -1,4 +1,4 @@
-"""Event types: what the payloads of a topic look like, and which of their members are personal."""
+"""Event types, which define the payload of a topic and mark the fields with personal data."""
 
 from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import InvalidEventType, event_type, upcasts

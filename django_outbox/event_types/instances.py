@@ -1,4 +1,4 @@
-"""Give a handler the payload of a message as an instance of its event type's class."""
+"""Convert the payload of a message to an instance of its event type's class."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FIELDS = tuple(each.name for each in fields(Message))
 
 
 class UnhandledSchemaVersion(UnknownSchemaVersion):
-    """A message has another topic or version than the classes that its consumer asks for."""
+    """Raised if a message's topic and version match none of the classes that a consumer accepts."""
 
     def __init__(self, message: Message, classes: Sequence[type[Any]]) -> None:
         MalformedMessage.__init__(
@@ -33,12 +33,15 @@ class UnhandledSchemaVersion(UnknownSchemaVersion):
 
 
 def typed_message(message: Message, *classes: type[Instance]) -> TypedMessage[Instance]:
-    """Return a message that a handler received, with its payload as an instance in ``event``.
+    """Convert the payload of a received message to an instance of an event type's class.
 
-    Of several classes, the one that is registered for the message's topic and version is used.
-
-    Raises ``UnknownSchemaVersion`` if none of the classes is, ``InvalidReceivedPayload`` if the class refuses
-    the payload, and ``UnknownKey`` if a field of another service's event could not be decrypted.
+    :param message: The message that a handler received.
+    :param classes: One or more event type classes. The class that is registered for the message's
+        topic and version is used.
+    :returns: A ``TypedMessage`` whose ``event`` attribute is the instance.
+    :raises UnknownSchemaVersion: If none of the classes matches the message's topic and version.
+    :raises InvalidReceivedPayload: If the class rejects the payload.
+    :raises UnknownKey: If a field of another service's event could not be decrypted.
     """
     __traceback_hide__ = True
     for kind in classes:

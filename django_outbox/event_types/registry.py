@@ -1,7 +1,7 @@
-"""Event types by topic and version, and the upcasters between versions.
+"""The registry of event types, and of the upcasters that convert payloads between versions.
 
-A schema is compiled at registration, so that a faulty one is found when the project starts and not when the
-first event is enqueued.
+A schema is compiled when it is registered, so an invalid schema is reported when the project starts
+rather than when the first event is enqueued.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
 from django_outbox.exceptions import InvalidReceivedPayload
 from django_outbox.routing import form_problem
 
-#: How a sealed member looks on the wire: a JWE in compact form (RFC 7516) in a wrapper.
+#: The schema of an encrypted field: an object that wraps a JWE in compact form (RFC 7516).
 SEALED_MEMBER: Schema = {
     "type": "object",
     "properties": {"$jwe": {"type": "string", "pattern": r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+){4}$"}},
     "required": ["$jwe"],
     "additionalProperties": False,
 }
-#: What a stored message may hold in place of a sealed pydantic secret: its mask, or nothing.
+#: The values that a stored message may contain instead of an encrypted pydantic secret: pydantic's
+#: mask, an empty string, or None.
 UNSEALED_SECRETS = ("**********", "", None)
 _SEALED_SECRET: Schema = {"anyOf": [SEALED_MEMBER, {"enum": list(UNSEALED_SECRETS)}]}
 
@@ -41,7 +42,10 @@ Definition = TypeVar("Definition", bound=type[Any])
 
 
 class InvalidEventType(ValueError):
-    """An ``@event_type`` or ``@upcasts`` that cannot be registered. Names topic, version and fault."""
+    """Raised if ``@event_type`` or ``@upcasts`` cannot register a class or function.
+
+    The message names the topic, the version and the reason.
+    """
 
     def __init__(self, topic: str, version: int, reason: str) -> None:
         super().__init__(f"event type {topic!r} version {version}: {reason}")
@@ -49,7 +53,7 @@ class InvalidEventType(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class EventType:
-    """A topic in one schema version, its schema compiled."""
+    """One version of a topic, with its compiled schemas."""
 
     topic: str
     version: int
@@ -57,21 +61,21 @@ class EventType:
     schema: Schema = field(repr=False)
     sensitive_fields: SensitiveFields = field(repr=False)
     clear: CompiledSchema = field(repr=False)
-    """Validates the payload as the producer writes and the handler reads it."""
+    """The validator for the plaintext payload, which producers write and handlers read."""
     wire: CompiledSchema = field(repr=False)
-    """Validates the payload as it is stored and travels, personal members sealed."""
+    """The validator for the stored and sent payload, whose personal fields are encrypted."""
     index_by: str = ""
-    """JSON pointer of the member by which support can find a person's messages; empty: none."""
+    """The JSON pointer of the field used to search for a person's messages, or an empty string."""
     index_normalisers: tuple[str, ...] = ()
-    """What is done to that member's value before it is compared."""
+    """The names of the normalisers that are applied to the ``index_by`` value before comparison."""
     aggregate_id: str = ""
-    """JSON pointer of the member that repeats the aggregate's id; empty: none does."""
+    """The JSON pointer of the field that contains the aggregate's id, or an empty string."""
     sequence: str = ""
-    """JSON pointer of the member that repeats the aggregate's sequence; empty: none does."""
+    """The JSON pointer of the field that contains the aggregate's sequence, or an empty string."""
 
     @property
     def has_personal(self) -> bool:
-        """Whether any member of the payload is sealed."""
+        """Whether the schema marks any field as personal, so that the field is encrypted."""
         return self.sensitive_fields.any(Mark.SENSITIVE)
 
     @property
@@ -94,16 +98,28 @@ def event_type(
     aggregate_id: str = "",
     sequence: str = "",
 ) -> Callable[[Definition], Definition]:
-    """Register what the payloads of a topic look like.
+    """Return a class decorator that registers the class as the payload definition of a topic.
 
-    The decorated class has a ``schema`` attribute with a JSON Schema 2020-12, or is a pydantic model,
-    a msgspec Struct or a dataclass. Personal members are marked ``"x-gdpr-sensitive": true`` in the
-    schema and travel sealed; ``"x-gdpr-forbidden": true`` refuses a member outright.
+    The class must be a pydantic model, a msgspec Struct or a dataclass, or have a ``schema``
+    attribute that contains a JSON Schema (draft 2020-12). A field that the schema marks with
+    ``"x-gdpr-sensitive": true`` is encrypted. A payload is rejected if it contains a field that is
+    marked with ``"x-gdpr-forbidden": true``.
 
-    ``index_by``, ``aggregate_id`` and ``sequence`` are JSON pointers (RFC 6901) into the payload. What
-    orders messages travels readable, so marking such a member is refused. ``index_normalisers`` name
-    what is done to the indexed value before it is compared (``encryption.normalisers``). Raises
-    ``InvalidEventType`` for a faulty schema and for a topic and version that another class has.
+    ``index_by``, ``aggregate_id`` and ``sequence`` are JSON pointers (RFC 6901) into the payload,
+    such as ``"/customer/email"``.
+
+    :param topic: The topic that the class describes.
+    :param version: The schema version, from 1 to 32,767.
+    :param index_by: The field by which you can search for the messages about a person.
+    :param index_normalisers: The names of the functions in ``encryption.normalisers`` that are
+        applied to the ``index_by`` value before it is compared.
+    :param aggregate_id: The field that contains the aggregate's id. It cannot be a personal field,
+        because the id is sent in plaintext.
+    :param sequence: The field that contains the aggregate's sequence number. It cannot be a
+        personal field, because the number is sent in plaintext.
+    :returns: A decorator that returns the class unchanged.
+    :raises InvalidEventType: If the schema or an argument is invalid, or if another class is
+        already registered for this topic and version.
     """
 
     def register(definition: Definition) -> Definition:
@@ -123,7 +139,7 @@ def event_type(
 
 
 def find_event_type(topic: str, version: int) -> EventType | None:
-    """The event type of this topic in this version, or None."""
+    """Return the event type for this topic and version, or None if it is not registered."""
     return _registered.get((topic, version))
 
 
@@ -145,17 +161,17 @@ def _event_types_of(kind: Any) -> tuple[EventType, ...]:
 
 
 def latest_version(topic: str) -> int | None:
-    """The highest registered version of the topic, or None where it is not registered."""
+    """Return the topic's highest registered version, or None if the topic is not registered."""
     return _latest.get(topic)
 
 
 def all_event_types() -> list[EventType]:
-    """Every registered event type, by topic and version."""
+    """Return all registered event types, ordered by topic and version."""
     return [_registered[key] for key in sorted(_registered)]
 
 
 def forget_event_type(topic: str, version: int) -> None:
-    """Take a registration back: for tests that register types of their own."""
+    """Unregister an event type. This is for tests that register their own event types."""
     _registered.pop((topic, version), None)
     _event_types_of.cache_clear()
     versions = [known for other, known in _registered if other == topic]
@@ -219,9 +235,9 @@ def _check_pointer(fields: SensitiveFields, name: str, pointer: str) -> None:
         )
 
 
-# Upcasters: a consumer written for a newer version takes older payloads, one version at a time.
+# Upcasters convert an old payload, one version at a time, for a consumer that expects a newer one.
 
-#: Takes a payload of one version and returns it in the next.
+#: A function that converts a payload from one version to the next.
 Upcaster = Callable[[Any], Any]
 Function = TypeVar("Function", bound=Upcaster)
 
@@ -229,7 +245,7 @@ _upcasters: dict[tuple[str, int], Upcaster] = {}
 
 
 class NoUpcaster(Exception):
-    """A payload's version is not registered, and no upcaster leads on to one that is."""
+    """Raised if a payload's version is not registered and has no upcaster to the next version."""
 
     def __init__(self, topic: str, version: int) -> None:
         super().__init__(f"{topic!r}: no upcaster from version {version} to {version + 1}.")
@@ -237,11 +253,16 @@ class NoUpcaster(Exception):
 
 
 def upcasts(topic: str, version: int) -> Callable[[Function], Function]:
-    """Register the step from ``version`` to ``version + 1`` of a topic.
+    """Return a decorator that registers a function to convert payloads to the next version.
 
-    The function gets the payload, opened as far as the consumer may open it, and returns the payload
-    of the next version, either as JSON-like objects or as an instance of that version's class. It may
-    change what it is given. Raises ``InvalidEventType`` for a second upcaster of the same step.
+    The function receives the payload, in which the fields that the consumer can decrypt are already
+    decrypted. It may modify the payload. It must return the payload for ``version + 1``, either as
+    JSON-compatible objects or as an instance of that version's class.
+
+    :param topic: The topic whose payloads the function converts.
+    :param version: The version that the function converts from.
+    :returns: A decorator that returns the function unchanged.
+    :raises InvalidEventType: If another upcaster is already registered for this topic and version.
     """
 
     def register(function: Function) -> Function:
@@ -255,12 +276,13 @@ def upcasts(topic: str, version: int) -> Callable[[Function], Function]:
 
 
 def upcast(topic: str, version: int, payload: Any) -> tuple[int, Any]:
-    """The payload in the newest registered version, and that version.
+    """Apply the topic's upcasters to a payload, and return the resulting version and payload.
 
-    Goes as far as upcasters lead: a registered version without one is handed over as it is, for
-    handlers that tell versions apart themselves. A topic that nobody registered comes back as it is.
-    Raises ``NoUpcaster`` where the version is not registered and no step leads on; what an upcaster
-    raises is passed on.
+    Upcasting stops early at a registered version that has no upcaster, because a handler may deal
+    with several versions itself. The payload of an unregistered topic is returned unchanged.
+    Exceptions from an upcaster are not caught.
+
+    :raises NoUpcaster: If a version is not registered and has no upcaster.
     """
     __traceback_hide__ = True
     newest = latest_version(topic)
@@ -284,7 +306,10 @@ def version_after_upcasting(topic: str, version: int) -> int:
 
 
 def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tuple[int, Any]:
-    """Return the version and the JSON form of what an upcaster returned. The class of an instance decides."""
+    """Return the version and the JSON form of an upcaster's result.
+
+    If the result is an instance of an event type's class, that class determines the version.
+    """
     __traceback_hide__ = True
     reached = version + 1
     if own := event_types_of(result.__class__):
@@ -308,7 +333,7 @@ def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tup
 
 
 def forget_upcaster(topic: str, version: int) -> None:
-    """Take a registration back: for tests that register upcasters of their own."""
+    """Unregister an upcaster. This is for tests that register their own upcasters."""
     _upcasters.pop((topic, version), None)
 
 

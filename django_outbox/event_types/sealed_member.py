@@ -1,4 +1,4 @@
-"""What a handler finds in place of a member that another service sealed under a key that is missing here."""
+"""The placeholder for a field that another service encrypted with a key this service lacks."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ from typing import Any, NoReturn
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
 from django_outbox.encryption.jwe import WRAPPER, member_kid, wrap
 
-#: Serialisers, which call ``len()`` on every dictionary.
+#: The modules of serialisers that call ``len()`` on every dictionary.
 _WRITERS = frozenset({"json.encoder", "celery.utils.saferepr"})
 
 
 class SealedMember(dict[str, str]):
-    """A personal member of another service's event that stays sealed, since its key is missing here.
+    """A placeholder for a field in another service's event that this service cannot decrypt.
 
-    ``repr`` says whose key that is. To JSON it is what travelled, ``{"$jwe": "…"}``, so that a handler can
-    keep the payload as a whole. Whatever takes it for the value raises ``UnknownKey``, which says what to do.
+    Its ``repr()`` names the missing key and the service that owns the key. In JSON it is written as
+    it was received, ``{"$jwe": "…"}``, so a handler can still store the whole payload. Using it as
+    if it were the decrypted value raises ``UnknownKey``, which explains how to get the key.
+
+    :param token: The encrypted value, as a JWE in compact form.
+    :param topic: The topic of the event.
+    :param source: The service that sent the event.
     """
 
     __slots__ = ("source", "topic")
@@ -28,7 +33,7 @@ class SealedMember(dict[str, str]):
 
     @property
     def kid(self) -> str | None:
-        """The id of the key that is missing; None where the member names none."""
+        """The id of the missing key, or None if the token does not contain a key id."""
         try:
             return member_kid(self[WRAPPER])
         except EncryptionError:
@@ -47,7 +52,10 @@ class SealedMember(dict[str, str]):
         return not self == other
 
     def __len__(self) -> int:
-        """1 for serialisers. Any other caller, a truth test too, means the sealed value and gets ``UnknownKey``."""
+        """Return 1 if a serialiser is calling, and raise ``UnknownKey`` otherwise.
+
+        Any other caller, including a truth test, wants the length of the decrypted value.
+        """
         caller = sys._getframe(1).f_globals.get("__name__")
         return 1 if caller in _WRITERS else self.refuse()
 
@@ -55,11 +63,11 @@ class SealedMember(dict[str, str]):
         return name == WRAPPER or self.refuse()
 
     def get(self, name: str, default: object = None) -> str:
-        """The token under ``$jwe``, for programs that open it themselves."""
+        """Return the encrypted token for the name ``$jwe``, for code that decrypts it itself."""
         return self[name]
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("__"):  # Python and libraries ask for what an object can do.
+        if name.startswith("__"):  # Python and libraries probe for special methods.
             raise AttributeError(name)
         self.refuse()
 
@@ -73,7 +81,8 @@ class SealedMember(dict[str, str]):
         )
 
 
-#: Operations that read a value. Python looks them up on the class, past ``__getattr__``.
+#: Operations that use the value. Python looks these methods up on the class, without calling
+#: ``__getattr__``.
 _READING = """
     str format bytes int float index iter missing hash lt le gt ge
     add radd sub rsub mul rmul truediv rtruediv floordiv rfloordiv mod rmod neg abs round
