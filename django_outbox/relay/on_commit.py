@@ -32,7 +32,8 @@ def _on_enqueued(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
     if first is not None and settings.DEBUG and outbox_settings().publish_on_commit:
         alias = first._state.db or ""
         # Robust: the business change is committed, whatever becomes of its events.
-        transaction.on_commit(partial(_publish, alias, first.pk), using=alias, robust=True)
+        ids = (first.pk, messages[-1].pk)
+        transaction.on_commit(partial(_publish, alias, ids), using=alias, robust=True)
 
 
 class _Thread(threading.local):
@@ -42,12 +43,12 @@ class _Thread(threading.local):
 _thread = _Thread()
 
 
-def _publish(alias: str, pk: int) -> None:
-    """Publish what is due, unless an earlier event of the transaction has taken this one along."""
+def _publish(alias: str, ids: tuple[int, int]) -> None:
+    """Publish what is due, unless the messages in this range of ids are already sent or cancelled."""
     # What a consumer enqueues meanwhile is taken by the relay that has called it.
     if _thread.is_publishing:
         return
-    if not OutboxMessage.objects.using(alias).pending().filter(pk=pk, attempts=0).exists():
+    if not OutboxMessage.objects.using(alias).pending().filter(pk__range=ids, attempts=0).exists():
         return
     _thread.is_publishing = True
     try:

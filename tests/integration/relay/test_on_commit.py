@@ -5,7 +5,7 @@ import logging
 import pytest
 from django.db import transaction
 
-from django_outbox import enqueue
+from django_outbox import Event, cancel, enqueue, enqueue_many
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import OutboxMessage
@@ -77,3 +77,10 @@ def test_without_debug_only_a_relay_publishes(developing):
     with transaction.atomic():
         enqueue("a.first", {})
     assert statuses() == ["pending"]
+
+
+def test_the_other_events_are_published_if_the_first_is_cancelled(developing):
+    consumer("a.first", name="first")(lambda message: None)
+    with transaction.atomic():
+        cancel(enqueue_many([Event("a.first", {}), Event("a.first", {})])[0])
+    assert statuses() == ["discarded", "published"]
