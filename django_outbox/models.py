@@ -437,9 +437,7 @@ class DeliveryQuerySet(models.QuerySet["Delivery"]):
 
     def running(self) -> DeliveryQuerySet:
         """Return the deliveries whose handler has started and whose lease is live."""
-        return self.filter(
-            status=DeliveryStatus.PENDING, is_running=True, lease_expires_at__gt=DatabaseNow()
-        )
+        return self.open().filter(is_running=True, lease_expires_at__gt=DatabaseNow())
 
     def blocked(self) -> DeliveryQuerySet:
         """Return the deliveries that wait for an earlier one of their aggregate."""
