@@ -75,9 +75,7 @@ class PostgreSQLListener(WorkListener):
     the session would be others'.
     """
 
-    def __init__(self, alias: str, table: str, *, announces: bool = True) -> None:
-        """Pass ``announces=False`` if the table's writers always notify, so that no lock is needed."""
-        self._announces = announces
+    def __init__(self, alias: str, table: str) -> None:
         self._alias = alias
         self._table = table
         self._connection: BaseDatabaseWrapper | None = None
@@ -103,13 +101,13 @@ class PostgreSQLListener(WorkListener):
                 with connection.cursor() as cursor:
                     cursor.execute("SELECT 1")
             self._heard = False  # the caller looks for the rows of which it was told
-            self._announced = self._announced or not self._announces or self._lock(connection)
+            self._announced = self._announced or self._lock(connection)
         except (DatabaseError, InterfaceError) as error:
             self._lose(error)
         return self._announced
 
     def cancel(self) -> None:
-        if self._announces and self._announced and self._connection is not None:
+        if self._announced and self._connection is not None:
             self._announced = False
             try:
                 with self._connection.cursor() as cursor:

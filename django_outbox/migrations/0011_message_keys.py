@@ -3,7 +3,7 @@ from django.db import migrations, models
 
 class Migration(migrations.Migration):
     dependencies = [
-        ("django_outbox", "0011_deliveries"),
+        ("django_outbox", "0010_claim_indexes"),
     ]
 
     operations = [
