@@ -61,14 +61,15 @@ _FOR_DEPLOYMENT: tuple[_Check, ...] = (
 
 
 def register_checks() -> None:
-    """Called once the apps are ready."""
+    """Register all system checks of this package. Call this when the apps are ready."""
     for check in _ALWAYS:
         checks.register(check, "django_outbox")
     for check in _WITH_VALID_SETTINGS:
         checks.register(_if_settings_are_valid(check), "django_outbox")
     for check in _FOR_DEPLOYMENT:
         checks.register(_if_settings_are_valid(check), "django_outbox", deploy=True)
-    # Without a tag of ours: asked for by a tag, Django 6.1 runs it though no database is named.
+    # These checks do not have the tag "django_outbox". If that tag were requested, Django 6.1 would
+    # run them even without --database.
     checks.register(_if_settings_are_valid(databases.check_server), checks.Tags.database)
     checks.register(_if_settings_are_valid(tenants.check_routing), checks.Tags.database)
     checks.register(_if_settings_are_valid(event_types.check_index_tags), checks.Tags.database)
@@ -76,12 +77,16 @@ def register_checks() -> None:
     checks.register(operation, checks.Tags.database, deploy=True)
 
 
-# Cached: the apps may be made ready more than once, and Django registers the same function only once.
+# The result is cached because the apps may be loaded more than once, and Django ignores a second
+# registration only if it is the same function object.
 @cache
 def _if_settings_are_valid(
     check: _Check,
 ) -> Callable[..., list[CheckMessage]]:
-    """The check, which says nothing while the settings are wrong: ``check_settings`` says why."""
+    """Wrap a check so that it is skipped while the ``OUTBOX`` setting is invalid.
+
+    ``check_settings`` reports the invalid setting instead.
+    """
 
     @wraps(check)
     def checked(**kwargs: Any) -> list[CheckMessage]:

@@ -1,4 +1,4 @@
-"""System checks of the outbox's database, and with ``--database`` of the outbox that runs in it."""
+"""System checks of the outbox's database and of the state of a deployed outbox."""
 
 from __future__ import annotations
 
@@ -22,18 +22,17 @@ from django_outbox.operations.stats import Stats, collect_stats
 from django_outbox.operations.troubles import Trouble, troubles
 from django_outbox.times import in_words, with_zone
 
-# The database that the outbox lies in: that it exists, can do the work, and is the business's own.
-#
-# No connection is opened unless ``check --database`` names the alias.
+# Checks that the outbox's database exists, is supported and also holds the project's models. They
+# open a connection only if ``check --database`` names the alias.
 
-#: Apps without business models: their tables may be in any database.
+#: Apps that have no business models, so their tables may be in any database.
 _NOT_BUSINESS = ("django.contrib.", "django_outbox")
-#: The isolation level as OPTIONS spell it; the default of Django's MySQL backend.
+#: The default isolation level of Django's MySQL backend, as it is spelled in OPTIONS.
 _READ_COMMITTED = "read committed"
 
 
 def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The outbox's alias exists, its tables are made there, and its vendor is known."""
+    """Check that the outbox's database alias exists, is supported and is configured correctly."""
     alias = outbox_alias()
     if alias not in connections.settings:
         yield no_such_database(alias, sorted(connections.settings))
@@ -61,10 +60,13 @@ def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_business_models(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Business models are written to the outbox's database, or no transaction can hold both."""
+    """Check that the project's models are in the outbox's database.
+
+    Otherwise a change and its event cannot be written in one transaction.
+    """
     alias = outbox_alias()
     if alias not in connections.settings:
-        return  # check_database says so
+        return  # check_database() reports the missing alias.
     written_to: dict[str, list[str]] = defaultdict(list)
     for app in apps.get_app_configs():
         if not app.name.startswith(_NOT_BUSINESS):
@@ -82,7 +84,10 @@ def check_business_models(**kwargs: Any) -> Iterator[CheckMessage]:
 def check_server(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """With ``--database``: the server itself can do what a claim asks of it."""
+    """Check that the database server has the features that relays need.
+
+    This check runs only with ``--database``.
+    """
     alias = outbox_alias()
     if alias not in (databases or ()) or connections[alias].vendor == "sqlite":
         return
@@ -103,7 +108,7 @@ def check_server(
 
 
 def _begins_immediate(connection: BaseDatabaseWrapper) -> bool:
-    # A database in memory belongs to one process: nobody else can hold its lock.
+    # An in-memory database belongs to one process, so no other process can lock it.
     if compat.is_in_memory(connection):
         return True
     mode = connection.settings_dict["OPTIONS"].get("transaction_mode") or ""
@@ -111,13 +116,16 @@ def _begins_immediate(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _chosen_isolation(connection: BaseDatabaseWrapper) -> str | None:
-    """What OPTIONS say, Django's own default, or None: whatever the server is set to."""
+    """Return the isolation level from ``OPTIONS``, or Django's default if none is set there.
+
+    None means that the server's own default level is used.
+    """
     chosen = connection.settings_dict["OPTIONS"].get("isolation_level", _READ_COMMITTED)
     return None if chosen is None else str(chosen).lower()
 
 
 def _isolation_of_server(connection: BaseDatabaseWrapper) -> str:
-    # The variable has one name that MariaDB of all versions knows, and another that MySQL 8 knows.
+    # MySQL 8 and older versions of MariaDB use different names for this variable.
     name = "tx_isolation" if compat.is_mariadb(connection) else "transaction_isolation"
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT @@{name}")
@@ -126,7 +134,8 @@ def _isolation_of_server(connection: BaseDatabaseWrapper) -> str:
 
 def no_mongodb_app(alias: str) -> Error:
     return Error(
-        f"The outbox is to be written to the database {alias!r}, which is MongoDB: nobody makes its collections.",
+        f"The outbox uses the MongoDB database {alias!r}, but the app that creates its "
+        "collections is not installed.",
         hint="Add 'django_outbox.mongodb' to INSTALLED_APPS, and run migrate.",
         id="django_outbox.E017",
     )
@@ -134,16 +143,17 @@ def no_mongodb_app(alias: str) -> Error:
 
 def no_transactions(alias: str) -> Error:
     return Error(
-        f"The MongoDB server of the database {alias!r} stands alone, and so has no transactions.",
-        hint="Make it a replica set of one: start mongod with --replSet rs0, and run rs.initiate() once in"
-        " mongosh.",
+        f"The MongoDB server of the database {alias!r} is a standalone server, so it does "
+        "not support transactions.",
+        hint="Convert it to a single-member replica set: start mongod with --replSet rs0, and "
+        "run rs.initiate() once in mongosh.",
         id="django_outbox.E018",
     )
 
 
 def no_such_database(alias: str, known: Sequence[str]) -> Error:
     return Error(
-        f"The outbox is to be written to the database {alias!r}, which is not in DATABASES.",
+        f"The outbox is configured to use the database {alias!r}, which is not in DATABASES.",
         hint=f"Correct OUTBOX['DATABASE'] or the router. Known aliases: {', '.join(known)}.",
         id="django_outbox.E010",
     )
@@ -151,7 +161,7 @@ def no_such_database(alias: str, known: Sequence[str]) -> Error:
 
 def unknown_vendor(alias: str, vendor: str) -> Error:
     return Error(
-        f"The outbox is to be written to the database {alias!r}, whose vendor is {vendor!r}.",
+        f"The outbox uses the database {alias!r}, whose vendor {vendor!r} is not supported.",
         hint=f"django_outbox runs on {', '.join(sorted(KNOWN_VENDORS))}.",
         id="django_outbox.E011",
     )
@@ -159,26 +169,27 @@ def unknown_vendor(alias: str, vendor: str) -> Error:
 
 def notify_without_postgresql(alias: str, vendor: str) -> Error:
     return Error(
-        f"OUTBOX['WAKEUP'] is 'notify', which the database {alias!r} ({vendor}) cannot do.",
-        hint="Only PostgreSQL with the driver psycopg 3 can wake a relay. Use 'poll'.",
+        f"OUTBOX['WAKEUP'] is 'notify', which the database {alias!r} ({vendor}) does not support.",
+        hint="Set it to 'poll'. Only PostgreSQL with the driver psycopg 3 can wake a relay.",
         id="django_outbox.E012",
     )
 
 
 def no_business_beside_the_outbox(alias: str, others: Sequence[str]) -> Error:
     return Error(
-        f"The outbox is written to the database {alias!r}, but every model of this project to"
-        f" another ({', '.join(others)}): no transaction can hold both.",
-        hint="Put the outbox into the database of the models whose events it takes: set"
-        " OUTBOX['DATABASE'], or route the app django_outbox.",
+        f"The outbox is in the database {alias!r}, but all models of this project are in "
+        f"other databases ({', '.join(others)}). A change and its event cannot share a "
+        "transaction.",
+        hint="Put the outbox in the same database as the models that emit events: set "
+        "OUTBOX['DATABASE'], or add a database router for the app django_outbox.",
         id="django_outbox.E013",
     )
 
 
 def no_skip_locked(alias: str) -> Error:
     return Error(
-        f"The server of the database {alias!r} does not know SKIP LOCKED: relays would wait for each"
-        " other.",
+        f"The server of the database {alias!r} does not support SKIP LOCKED, so relays would "
+        "wait for each other.",
         hint="Use MySQL 8.0.1, MariaDB 10.6 or a later version.",
         id="django_outbox.E015",
     )
@@ -187,8 +198,8 @@ def no_skip_locked(alias: str) -> Error:
 def autocommit_off(alias: str) -> Error:
     return Error(
         AUTOCOMMIT_IS_OFF.format(alias=alias),
-        hint="Leave AUTOCOMMIT out of the alias's settings. A view or a task that manages its"
-        " transaction by hand may call set_autocommit(False) for itself.",
+        hint="Remove AUTOCOMMIT from this entry of DATABASES. A view or task that manages its "
+        "own transaction can call set_autocommit(False) instead.",
         id="django_outbox.E016",
     )
 
@@ -196,37 +207,41 @@ def autocommit_off(alias: str) -> Error:
 def business_elsewhere(alias: str, other: str, labels: Sequence[str]) -> checks.Warning:
     more = f" and {len(labels) - 5} more" if len(labels) > 5 else ""
     return checks.Warning(
-        f"{', '.join(labels[:5])}{more} are written to the database {other!r}, the outbox to"
-        f" {alias!r}: what happens to them cannot be enqueued in one transaction with it.",
-        hint="If events of these models are enqueued, move them or the outbox. If not, silence this.",
+        f"{', '.join(labels[:5])}{more} are written to the database {other!r}, but the "
+        f"outbox is in {alias!r}. A change to these models and its event cannot share a "
+        "transaction.",
+        hint="If you enqueue events for these models, put them and the outbox in the same "
+        "database. Otherwise, silence this warning.",
         id="django_outbox.W010",
     )
 
 
 def tables_not_allowed(alias: str) -> checks.Warning:
-    # No error: a router may answer for the tenant of the moment, and migrate has to run all the same.
+    # This is only a warning, because a router's answer may depend on the current tenant, and an
+    # error would stop migrate.
     return checks.Warning(
-        f"The routers do not let the outbox's tables be made in the database {alias!r}.",
-        hint="Let allow_migrate() return True or None for the app django_outbox there. If it does so for"
-        " the schemas of tenants, silence this.",
+        "The database routers do not allow the outbox's tables to be created in the "
+        f"database {alias!r}.",
+        hint="Make allow_migrate() return True or None for the app django_outbox in that "
+        "database. If it already does so for each tenant's schema, silence this warning.",
         id="django_outbox.W015",
     )
 
 
 def sqlite_not_immediate(alias: str) -> checks.Warning:
     return checks.Warning(
-        f"The SQLite database {alias!r} begins its transactions as readers: beside a relay, writers"
-        " fail with 'database is locked'.",
-        hint="Set OPTIONS['transaction_mode'] to 'IMMEDIATE' and journal_mode to WAL by"
-        " OPTIONS['init_command'].",
+        f"The SQLite database {alias!r} starts transactions without a write lock. While a "
+        "relay is running, writes can fail with 'database is locked'.",
+        hint="Set OPTIONS['transaction_mode'] to 'IMMEDIATE', and add 'PRAGMA journal_mode=WAL' "
+        "to OPTIONS['init_command'].",
         id="django_outbox.W011",
     )
 
 
 def mysql_isolation(alias: str, isolation: str | None) -> checks.Warning:
     return checks.Warning(
-        f"The database {alias!r} runs its transactions as {isolation}: there claims and inserts can"
-        " lock the gaps between rows and wait for each other.",
+        f"The database {alias!r} uses the isolation level {isolation}. Relays and enqueue() "
+        "can then lock the gaps between rows and block each other.",
         hint=f"Set OPTIONS['isolation_level'] to '{_READ_COMMITTED}', Django's default.",
         id="django_outbox.W012",
     )
@@ -240,15 +255,15 @@ def unfit_server(problem: str, hint: str) -> checks.Warning:
     return checks.Warning(problem, hint=hint, id="django_outbox.W014")
 
 
-# With ``--deploy --database ALIAS``: how the outbox that runs there is doing, and what hampers it.
+# Checks of the state of a deployed outbox. They run with ``--deploy --database ALIAS``.
 
 
 def check_operation(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """A relay works, nothing waits for too long, and the table is vacuumed.
+    """Check that a relay is running, no message is overdue and the outbox table is vacuumed.
 
-    Says nothing where the tables do not exist yet: ``migrate`` runs checks too.
+    Report nothing if the tables do not exist yet, because ``migrate`` also runs checks.
     """
     alias = outbox_alias()
     if alias not in (databases or ()):
@@ -267,18 +282,20 @@ def check_operation(
         yield not_readable(alias, type(error.__cause__ or error).__name__)
 
 
-# Every message leaves two dead rows, and claims walk over those that are not vacuumed.
+# Every published message leaves two old row versions, which slow down claims until they are
+# vacuumed.
 
-#: Without this storage parameter autovacuum waits until a fifth of the table is dead rows.
+#: Without this storage parameter, autovacuum waits until 20% of the table is old row versions.
 _NEEDED: Final = "autovacuum_vacuum_scale_factor"
 
-# The table itself, or where it is partitioned its partitions: parameters belong to what holds rows.
+# Reads the storage parameters of the table. If the table is partitioned, they are set on its
+# partitions instead.
 _PARAMETERS = """
 SELECT c.oid::regclass::text, c.reloptions FROM pg_class c
 WHERE c.relkind = 'r' AND (
     c.oid = to_regclass(%s) OR c.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = to_regclass(%s)))
 """
-# A session that has neither a snapshot nor a transaction id holds nothing back.
+# A session prevents vacuuming only if it has a snapshot or a transaction id.
 _HOLDERS = """
 SELECT pid, extract(epoch FROM now() - xact_start), coalesce(application_name, '') FROM pg_stat_activity
 WHERE datname = current_database() AND state LIKE 'idle in transaction%%' AND pid <> pg_backend_pid()
@@ -300,7 +317,7 @@ def _vacuum(alias: str) -> Iterator[CheckMessage]:
         cursor.execute(_AUTOVACUUM_IS_OFF)
         if cursor.fetchone()[0]:
             yield no_autovacuum(alias)
-        # Sessions of other users are seen only by a superuser or a member of pg_read_all_stats.
+        # Only a superuser or a member of pg_read_all_stats can see the sessions of other users.
         cursor.execute(_HOLDERS, [f"{outbox_settings().alert_age.total_seconds()} seconds"])
         for pid, age, application in cursor.fetchall():
             yield vacuum_blocked(pid, timedelta(seconds=float(age)), application)
@@ -315,7 +332,8 @@ def _is_rarely_vacuumed(options: list[str]) -> bool:
 def no_relay_seen(alias: str, stats: Stats) -> checks.Warning:
     since = f"since {with_zone(stats.relays[0].seen_at)}" if stats.relays else "yet"
     return checks.Warning(
-        f"No relay has been at work on the database {alias!r} {since}: nothing is published.",
+        f"No relay has been running on the database {alias!r} {since}, so messages are not "
+        "published.",
         hint="Start manage.py outbox_relay, or schedule django_outbox.tasks.relay.",
         id="django_outbox.W020",
     )
@@ -326,17 +344,18 @@ def message_waits(alias: str, stats: Stats) -> checks.Warning:
     return checks.Warning(
         f"A message in the database {alias!r} has been due for {in_words(age)}, longer than"
         f" OUTBOX['ALERT_AGE'] ({in_words(limit)}).",
-        hint="manage.py outbox_stats says what waits, and for what.",
+        hint="Run manage.py outbox_stats to see which messages are waiting, and why.",
         id="django_outbox.W021",
     )
 
 
 def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
     return checks.Warning(
-        f"{', '.join(tables)}: the storage parameters by which autovacuum comes soon enough are not"
-        " set. Dead rows pile up, and claims become slow.",
-        hint="The migrations set them. If the table was restored or made by hand: ALTER TABLE … SET"
-        " (autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 2000).",
+        f"{', '.join(tables)}: the storage parameters that make autovacuum run early are not "
+        "set. Old row versions accumulate and slow down the relay.",
+        hint="The migrations set these parameters. If the table was restored or created by hand, "
+        "run: ALTER TABLE … SET (autovacuum_vacuum_scale_factor = 0.01, "
+        "autovacuum_vacuum_threshold = 2000).",
         id="django_outbox.W022",
     )
 
@@ -344,10 +363,11 @@ def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
 def vacuum_blocked(pid: int, age: timedelta, application: str) -> checks.Warning:
     named = f" ({application})" if application else ""
     return checks.Warning(
-        f"The session {pid}{named} has been idle in a transaction for {in_words(age)}: no dead row that"
-        " is younger can be vacuumed, and claims become slow.",
-        hint=f"Find out what left it open. SELECT pg_terminate_backend({pid}) ends it;"
-        " idle_in_transaction_session_timeout ends the next one by itself.",
+        f"The session {pid}{named} has been idle in a transaction for {in_words(age)}. This "
+        "prevents vacuuming and slows down the relay.",
+        hint="Find out what left the transaction open. To end the session, run SELECT "
+        f"pg_terminate_backend({pid}). To end such sessions automatically, set "
+        "idle_in_transaction_session_timeout.",
         id="django_outbox.W023",
     )
 
@@ -362,7 +382,8 @@ def no_autovacuum(alias: str) -> checks.Warning:
 
 def not_readable(alias: str, error: str) -> checks.Warning:
     return checks.Warning(
-        f"The outbox in the database {alias!r} cannot be read ({error}): nothing is known of it.",
-        hint="Run the check where the service runs, as its database user.",
+        f"The outbox in the database {alias!r} cannot be read ({error}), so its state was "
+        "not checked.",
+        hint="Run the check in the service's environment, with the service's database user.",
         id="django_outbox.W028",
     )

@@ -1,4 +1,4 @@
-"""The check that calls of Django's tasks have a way from ``TASKS`` to a process that runs them."""
+"""The system check that enqueued Django tasks can reach a process that runs them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""System checks of event types: against the consumers that ask for instances, and against stored messages."""
+"""System checks that compare the event types with consumers and with stored messages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from django_outbox.operations.index_tags import event_types_with_stale_tags
 
 
 def check_typed_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn of versions that reach a consumer which has no class for them."""
+    """Warn if a consumer receives a version of an event for which it has no event class."""
     if registry_problems():
         return  # Reported by the check of the consumers.
     for consumer in all_consumers():
@@ -35,16 +35,16 @@ def check_typed_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
             arrives_as = version_after_upcasting(sent.topic, sent.version)
             if sent.topic in topics and (sent.topic, arrives_as) not in own:
                 yield CheckWarning(
-                    f"Version {sent.version} of {sent.topic!r} reaches the consumer {consumer.name!r} as"
-                    f" version {arrives_as}, for which it names no class. Such messages would become"
-                    " dead letters.",
+                    f"Version {sent.version} of {sent.topic!r} reaches the consumer "
+                    f"{consumer.name!r} as version {arrives_as}, for which the consumer has "
+                    "no event class. Such messages would become dead letters.",
                     hint=f"Name the class of version {arrives_as} in @consumer, or add an upcaster from it.",
                     id="django_outbox.W055",
                 )
 
 
 def check_index_tags(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Warn of stored messages that were indexed differently from what their event type says now."""
+    """Warn if stored messages were indexed with other options than their event type has now."""
     if not databases or not any(each.index_by for each in all_event_types()):
         return []
     alias, stale = outbox_alias(), []

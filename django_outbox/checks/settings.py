@@ -1,4 +1,7 @@
-"""System checks that need no database: settings, publishers, event types, consumers, personal data, deployment."""
+"""System checks that need no database connection.
+
+They cover the settings, publishers, event types, consumers, encryption and deployment.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +45,11 @@ from django_outbox.publishers.registry import (
 )
 from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind
 
-# ``settings.OUTBOX``, its publishers, its routes and its archive.
+# Checks of ``settings.OUTBOX``, including its publishers, routes and archive.
 
 _URI_REFERENCE = CompiledSchema({"format": "uri-reference"})
 
-#: Publishers that confirm a message and forget it, with the process that sent it.
+#: Publishers that confirm messages without delivering them outside the current process.
 _FORGETFUL = (
     "django_outbox.publishers.console.ConsolePublisher",
     "django_outbox.publishers.locmem.LocMemPublisher",
@@ -55,12 +58,12 @@ _METHODS = ("publish", "probe", "close", "check")
 
 
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
-    """Every key that is unknown, of the wrong type, or contradicts another."""
+    """Report each key of ``OUTBOX`` that is unknown, invalid or in conflict with another key."""
     return [wrong_setting(problem, hint) for problem, hint in settings_problems()]
 
 
 def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Each publisher can be imported, is one, and finds its own options right."""
+    """Check that each publisher class can be imported, is complete and accepts its options."""
     for alias, config in outbox_settings().publishers.items():
         yield from _check_publisher(alias, config)
 
@@ -80,7 +83,7 @@ def _check_publisher(alias: str, config: PublisherConfig) -> Iterator[CheckMessa
 
 
 def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
-    """No publisher takes longer than half of the lease."""
+    """Check that no publisher can take longer than half of ``OUTBOX["LEASE"]`` to publish."""
     settings = outbox_settings()
     made: dict[str, Publisher] = {}
     for alias in {route.publisher for route in settings.routes.routes}:
@@ -92,7 +95,7 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The configured archive can be imported and instantiated."""
+    """Check that the configured archive can be imported and instantiated."""
     try:
         configured_archive()
     except ImproperlyConfiguredOutbox as error:
@@ -100,7 +103,7 @@ def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """There are routes, and none is shadowed by an earlier one."""
+    """Check that there is at least one route, and that no route is hidden by an earlier one."""
     patterns = [route.pattern for route in outbox_settings().routes.of_kind(*EVENT_KINDS).routes]
     if not patterns:
         yield no_routes()
@@ -111,7 +114,7 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_source(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Other services can read the source: CloudEvents 1.0 wants a URI reference (RFC 3986)."""
+    """Check that ``OUTBOX["SOURCE"]`` is a URI reference, as CloudEvents 1.0 requires."""
     source = outbox_settings().source
     if _URI_REFERENCE.violations(source):
         yield no_uri_reference(source)
@@ -125,16 +128,17 @@ def publisher_not_found(alias: str, backend: str, error: ImportError) -> Error:
     return Error(
         f"OUTBOX['PUBLISHERS'][{alias!r}]['BACKEND'] is {backend!r}, which cannot be imported:"
         f" {error}",
-        hint="Name the class by its full path, and install what it needs.",
+        hint="Use the full dotted path of the class, and install the packages that it needs.",
         id="django_outbox.E002",
     )
 
 
 def not_a_publisher(alias: str, backend: str, missing: Sequence[str]) -> Error:
-    lacks = f" It lacks {', '.join(missing)}." if missing else " It is no class."
+    lacks = f" It lacks {', '.join(missing)}." if missing else " It is not a class."
     return Error(
-        f"OUTBOX['PUBLISHERS'][{alias!r}]['BACKEND'] is {backend!r}, which is no publisher.{lacks}",
-        hint="A publisher has the methods of django_outbox.publishers.base.Publisher.",
+        f"OUTBOX['PUBLISHERS'][{alias!r}]['BACKEND'] is {backend!r}, which is not a "
+        f"publisher.{lacks}",
+        hint="Use a class that implements django_outbox.publishers.base.Publisher.",
         id="django_outbox.E003",
     )
 
@@ -149,7 +153,8 @@ def lease_too_short(problem: str, hint: str) -> Error:
 
 def no_uri_reference(source: str) -> checks.Warning:
     return checks.Warning(
-        f"OUTBOX['SOURCE'] is {source!r}, which is no URI reference: other services may refuse the events.",
+        f"OUTBOX['SOURCE'] is {source!r}, which is not a URI reference. Other services may "
+        "reject the events.",
         hint="Write it without spaces, accents and quotes, for example '/billing'.",
         id="django_outbox.W006",
     )
@@ -158,15 +163,15 @@ def no_uri_reference(source: str) -> checks.Warning:
 def unusable_archive(problem: str) -> Error:
     return Error(
         problem,
-        hint="A callable that takes a list of ArchivedMessage, or a class of such: until then pruning"
-        " deletes nothing.",
+        hint="Set OUTBOX['ARCHIVE'] to a callable that takes a list of ArchivedMessage, or to a "
+        "class with callable instances. Until then, pruning deletes nothing.",
         id="django_outbox.E007",
     )
 
 
 def no_routes() -> checks.Warning:
     return checks.Warning(
-        "OUTBOX['ROUTES'] is empty: every enqueue is refused.",
+        "OUTBOX['ROUTES'] is empty, so enqueue() rejects every event.",
         hint='Leave ROUTES out to send everything to the default publisher, or add ("#", {}).',
         id="django_outbox.W001",
     )
@@ -174,24 +179,28 @@ def no_routes() -> checks.Warning:
 
 def unreachable_route(pattern: str, earlier: str) -> checks.Warning:
     return checks.Warning(
-        f"The route {pattern!r} in OUTBOX['ROUTES'] is never taken: {earlier!r} stands before it.",
-        hint="The first route that matches is taken. Put the special ones first.",
+        f"The route {pattern!r} in OUTBOX['ROUTES'] is never used, because the earlier route "
+        f"{earlier!r} matches first.",
+        hint="The first matching route is used. Put specific patterns before general ones.",
         id="django_outbox.W002",
     )
 
 
-# Consumers and event types, and whether the routes send their topics.
+# Checks of consumers and event types, and of the routes for their topics.
 
 
 def check_consumers(**kwargs: Any) -> list[CheckMessage]:
-    """Each consumer can be told from the others."""
+    """Check that the registered consumers have unique names and use existing databases."""
     return [wrong_consumer(problem, hint) for problem, hint in registry_problems()]
 
 
 def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Each registered topic has a route; where all publishers are local, each consumed topic too."""
+    """Check that the topic of each registered event type has a route.
+
+    If all publishers are local, also check the topics that consumers handle.
+    """
     settings = outbox_settings()
-    # Through a broker, other programs may publish what is consumed here.
+    # If there is a broker, other services may publish the topics that this project consumes.
     others = {r.publisher for r in settings.routes.routes if r.kind not in EVENT_KINDS}
     is_local = all(
         config.backend == LOCAL_PUBLISHER
@@ -209,7 +218,7 @@ def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_debezium(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Debezium can read this database, and reaches the broker that the routes lead to."""
+    """Check that Debezium supports the database and the broker of the routes that use it."""
     alias = outbox_alias()
     if (
         not outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes
@@ -222,23 +231,24 @@ def check_debezium(**kwargs: Any) -> Iterator[CheckMessage]:
         except ImproperlyConfiguredOutbox as error:
             yield nothing_for_debezium(str(error))
         except ImportError:
-            continue  # check_publishers says what is missing
+            continue  # check_publishers() reports the missing package.
 
 
 def nothing_for_debezium(problem: str) -> checks.Warning:
     return checks.Warning(
         problem,
-        hint="Where there is no Debezium, as on a laptop, let relays publish: 'published_by': 'relay'.",
+        hint="In an environment without Debezium, such as a development machine, set "
+        "'published_by': 'relay' in the route.",
         id="django_outbox.W032",
     )
 
 
 def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The configured topology is valid, and leads events to consumers."""
+    """Check that the broker topology is valid and that its queues match the consumers."""
     settings = outbox_settings()
     in_publishers = any("QUEUES" in each.options for each in settings.publishers.values())
     if not (settings.topology or in_publishers) or registry_problems():
-        return  # before any broker's library is loaded
+        return  # Return early, so that no broker's client library is imported.
     try:
         queues = [queue for broker in all_brokers() for queue in broker.queues()]
     except ImproperlyConfiguredOutbox as error:
@@ -260,17 +270,19 @@ def wrong_consumer(problem: str, hint: str) -> Error:
 
 def unreachable_consumer(name: str, topic: str) -> checks.Warning:
     return checks.Warning(
-        f"The consumer {name!r} waits for {topic!r}, which no route of OUTBOX['ROUTES'] sends.",
-        hint="With the local publisher nobody else can send it: add a route for it.",
+        f"The consumer {name!r} handles {topic!r}, but no route in OUTBOX['ROUTES'] matches "
+        "that topic.",
+        hint="Add a route for the topic. All publishers are local, so no other service can send "
+        "it.",
         id="django_outbox.W004",
     )
 
 
 def topic_without_route(topic: str) -> checks.Warning:
     return checks.Warning(
-        f"The event type {topic!r} is registered, but no route of OUTBOX['ROUTES'] matches it:"
-        " enqueue refuses it.",
-        hint="Add a route, or ignore this where the project only consumes the topic.",
+        f"The event type {topic!r} is registered, but no route in OUTBOX['ROUTES'] matches "
+        "it, so enqueue() rejects it.",
+        hint="Add a route. If the project only consumes the topic, silence this warning.",
         id="django_outbox.W005",
     )
 
@@ -290,16 +302,19 @@ def consumer_without_queue(problem: str, hint: str) -> checks.Warning:
 def unusable_topology(problem: str) -> checks.Warning:
     return checks.Warning(
         problem,
-        hint="Neither outbox_topology nor outbox_consume runs until it is right.",
+        hint="Fix the topology. Until then, outbox_topology and outbox_consume refuse to run.",
         id="django_outbox.W019",
     )
 
 
-# Personal members, and whether this project can seal them at all.
+# Checks that the project can encrypt the personal fields of its messages.
 
 
 def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
-    """The app is installed and the keyrings are there, or ``enqueue`` would raise at the first event."""
+    """Check that the encryption app and the keyrings are set up if messages need them.
+
+    Without them, ``enqueue()`` would raise an error for the first message with personal fields.
+    """
     sealed = sorted({each.topic for each in all_event_types() if each.has_personal})
     if not settings_problems() and outbox_settings().celery.seal:
         sealed.append(f"{CELERY_TASKS}.#")
@@ -323,8 +338,8 @@ def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
 
 def encryption_not_installed(topics: Sequence[str]) -> Error:
     return Error(
-        f"{_named(topics)} with personal members cannot be sealed: the app django_outbox.encryption is"
-        " not installed.",
+        f"{_named(topics)} have personal fields that cannot be encrypted, because the app "
+        "django_outbox.encryption is not installed.",
         hint="Add 'django_outbox.encryption' to INSTALLED_APPS and run migrate.",
         id="django_outbox.E008",
     )
@@ -332,11 +347,11 @@ def encryption_not_installed(topics: Sequence[str]) -> Error:
 
 def no_keyring(ring: str, topics: Sequence[str]) -> Error:
     return Error(
-        f"{_named(topics)} with personal members need the keyring {ring!r}, which"
-        " OUTBOX_ENCRYPTION['KEYRINGS'] does not have.",
-        hint="Make a key by manage.py outbox_keys generate. Where another service sends these events, put"
-        " the key that it exports into OUTBOX_ENCRYPTION['TOPIC_KEYS'], or silence this if they are to stay"
-        " sealed here.",
+        f"{_named(topics)} have personal fields and need the keyring {ring!r}, which is not "
+        "in OUTBOX_ENCRYPTION['KEYRINGS'].",
+        hint="Create a key with manage.py outbox_keys generate. If another service sends these "
+        "events, put the key that it exports into OUTBOX_ENCRYPTION['TOPIC_KEYS']. If this "
+        "project does not need to decrypt them, silence this check.",
         id="django_outbox.E009",
     )
 
@@ -346,11 +361,11 @@ def _named(topics: Sequence[str]) -> str:
     return f"Events of {', '.join(map(repr, topics[:5]))}{more}"
 
 
-# Django's own tasks.
+# Checks of Django's task framework.
 
 
 def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The options of the backends in ``TASKS`` that are ours exist."""
+    """Check the options of each backend in ``TASKS`` that uses the outbox."""
     for alias, options in task_backends().items():
         for problem, hint in task_options(alias, options)[1]:
             yield wrong_task_option(problem, hint)
@@ -362,12 +377,12 @@ def wrong_task_option(problem: str, hint: str) -> Error:
 
 # Installed distributions that conflict with this package.
 
-#: On PyPI since 2015, another project; its files go to the same directory as ours.
+#: An unrelated project on PyPI that installs its files into the same directory as this package.
 _NAMESAKE = "django-outbox"
 
 
 def check_environment(**kwargs: Any) -> list[CheckMessage]:
-    """No other distribution overwrites this package's files."""
+    """Check that the unrelated distribution ``django-outbox`` is not installed."""
     try:
         distribution(_NAMESAKE)
     except PackageNotFoundError:
@@ -377,17 +392,18 @@ def check_environment(**kwargs: Any) -> list[CheckMessage]:
 
 def name_clash() -> Error:
     return Error(
-        "The distribution django-outbox is installed. It is another project, and puts its files into"
-        " the package django_outbox, over those of django-transactional-outbox.",
+        "The distribution django-outbox is installed. It is an unrelated project that also "
+        "installs a package named django_outbox, so it overwrites files of "
+        "django-transactional-outbox.",
         hint="Run: pip uninstall django-outbox"
         " && pip install --force-reinstall --no-deps django-transactional-outbox",
         id="django_outbox.E020",
     )
 
 
-# With ``--deploy``: settings that are good on a laptop and go wrong where the service runs for long.
+# Checks that run with ``--deploy``. They report settings that are suitable only for development.
 
-#: Caches that belong to one process, or forget at once.
+#: Cache backends that are private to one process or store nothing.
 _NOT_SHARED = (
     "django.core.cache.backends.locmem.LocMemCache",
     "django.core.cache.backends.dummy.DummyCache",
@@ -395,7 +411,7 @@ _NOT_SHARED = (
 
 
 def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
-    """No route ends in a publisher that delivers to nobody."""
+    """Check that no route uses the console or in-memory publisher, which deliver nothing."""
     settings = outbox_settings()
     routed = {route.publisher for route in settings.routes.routes}
     for alias, config in settings.publishers.items():
@@ -404,13 +420,13 @@ def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_relay_of_its_own(**kwargs: Any) -> Iterator[CheckMessage]:
-    """``PUBLISH_ON_COMMIT`` is off."""
+    """Check that the development setting ``PUBLISH_ON_COMMIT`` is off."""
     if outbox_settings().publish_on_commit:
         yield published_by_requests()
 
 
 def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Published messages and inbox rows have a retention."""
+    """Check that published messages and inbox rows have a retention period."""
     retention = outbox_settings().retention
     kept = [name for name in ("published", "processed") if getattr(retention, name) is None]
     if kept:
@@ -418,13 +434,13 @@ def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_source_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
-    """``SOURCE`` is set."""
+    """Check that ``OUTBOX["SOURCE"]`` is set."""
     if not getattr(django_settings, "OUTBOX", {}).get("SOURCE"):
         yield source_not_set(outbox_settings().source)
 
 
 def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The cache that remembers what consumers have seen is one that all of them share."""
+    """Check that the cache in which consumers record seen messages is shared by all processes."""
     consumers = outbox_settings().consumers
     backend = django_settings.CACHES.get(consumers.cache, {}).get("BACKEND", "")
     if consumers.seen_in == "cache" and backend in _NOT_SHARED:
@@ -434,41 +450,47 @@ def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
 def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
     name = backend.rsplit(".", 1)[1]
     return checks.Warning(
-        f"OUTBOX['PUBLISHERS'][{alias!r}] is a {name}: messages are confirmed and reach nobody.",
-        hint="It is for development and tests. Use the RabbitMQ, Kafka, Celery or local publisher.",
+        f"OUTBOX['PUBLISHERS'][{alias!r}] is a {name}, so messages are marked as published "
+        "but are not delivered.",
+        hint="This publisher is for development and tests. Use the RabbitMQ, Kafka, Celery or "
+        "local publisher.",
         id="django_outbox.W003",
     )
 
 
 def published_by_requests() -> checks.Warning:
     return checks.Warning(
-        "OUTBOX['PUBLISH_ON_COMMIT'] is on. It is for development, and does nothing where DEBUG is off.",
-        hint="Run manage.py outbox_relay as a service, and write 'PUBLISH_ON_COMMIT': DEBUG.",
+        "OUTBOX['PUBLISH_ON_COMMIT'] is on. It is meant for development, and has no effect "
+        "when DEBUG is off.",
+        hint="Run manage.py outbox_relay as a service, and set 'PUBLISH_ON_COMMIT': DEBUG.",
         id="django_outbox.W030",
     )
 
 
 def kept_for_ever(kept: Sequence[str]) -> checks.Warning:
     return checks.Warning(
-        f"OUTBOX['RETENTION'] keeps for ever what is {' and '.join(kept)}: the tables grow without end.",
-        hint="Give a duration, and run outbox_prune now and then.",
+        f"OUTBOX['RETENTION'] keeps {' and '.join(kept)} messages forever, so the tables "
+        "grow without limit.",
+        hint="Set a retention period, and run outbox_prune regularly.",
         id="django_outbox.W024",
     )
 
 
 def source_not_set(default: str) -> checks.Warning:
     return checks.Warning(
-        f"OUTBOX['SOURCE'] is not set: events say that they come from {default!r}, and so may those of"
-        " other projects.",
-        hint="Name the service: 'SOURCE': '/billing'. Consumers tell events apart by it, so keep it.",
+        f"OUTBOX['SOURCE'] is not set, so events have the default source {default!r}, which "
+        "other projects may use too.",
+        hint="Name your service, for example 'SOURCE': '/billing'. Do not change it later, "
+        "because consumers identify events by their source and id.",
         id="django_outbox.W029",
     )
 
 
 def cache_not_shared(alias: str, backend: str) -> checks.Warning:
     return checks.Warning(
-        f"OUTBOX['CONSUMERS']['SEEN_IN'] is 'cache', and the cache {alias!r} is a"
-        f" {backend.rsplit('.', 1)[1]}: every process remembers for itself, or nothing at all.",
-        hint="Name a cache that all consumers share, or keep it in the 'table'.",
+        f"OUTBOX['CONSUMERS']['SEEN_IN'] is 'cache', but the cache {alias!r} is a "
+        f"{backend.rsplit('.', 1)[1]}, which is not shared between processes. Duplicate "
+        "messages can go undetected.",
+        hint="Use a cache that all consumer processes share, or set 'SEEN_IN' to 'table'.",
         id="django_outbox.W026",
     )

@@ -19,7 +19,7 @@ from django_outbox.models import ProcessedMessage
 
 
 def check_hook(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The setting names a usable hook, and is set if django-tenants is installed."""
+    """Check that ``OUTBOX_TENANTS`` is valid, and that it is set if django-tenants is installed."""
     try:
         hook = configured()
     except ImproperlyConfigured as error:
@@ -37,7 +37,10 @@ def check_hook(**kwargs: Any) -> Iterator[CheckMessage]:
 def check_routing(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """With ``--database``: the outbox and the inbox follow each tenant into the tenant's database."""
+    """Check that each tenant's outbox and inbox are in the same database as its models.
+
+    This check runs only with ``--database``.
+    """
     # The table of tenants does not exist before the first migrate, and check_hook reports the setting.
     with suppress(DatabaseError, ImproperlyConfigured):
         hook = configured()
@@ -45,7 +48,7 @@ def check_routing(
             return
         with hook.activate(None):
             without_tenant = _written_to()
-        # While one tenant is being migrated, the others are left out.
+        # While one tenant is being migrated, only that tenant is checked.
         for name in list(hook.names()) if hook.current() is None else [hook.current()]:
             with hook.activate(name):
                 moved = _written_to() - without_tenant

@@ -1,4 +1,4 @@
-"""The statements of outbox and inbox, for each database vendor."""
+"""The database operations of the outbox and the inbox, implemented for each database vendor."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import Database
 from django_outbox.encryption.tenancy import Tenants, configured
 
-#: Django's vendor name -> the module's class.
+#: Maps Django's vendor name to the module and the name of its ``Database`` subclass.
 _VENDORS = {
     "postgresql": ("django_outbox.databases.postgresql", "PostgreSQL"),
     "mysql": ("django_outbox.databases.mysql", "MySQL"),
     "sqlite": ("django_outbox.databases.sqlite", "SQLite"),
     "mongodb": ("django_outbox.mongodb.database", "MongoDB"),
 }
-#: As ``connection.vendor`` names them.
+#: The supported values of ``connection.vendor``.
 KNOWN_VENDORS = tuple(_VENDORS)
 
 __all__ = ["KNOWN_VENDORS", "Database", "alias_for", "database_for", "outbox_alias", "serving"]
@@ -33,12 +33,18 @@ _replaced: ContextVar[tuple[str, str] | None] = ContextVar("django_outbox_alias"
 
 
 def database_for(alias: str) -> Database:
-    """The outbox's view of this alias. Raises ``NotSupportedError`` for a vendor nobody wrote."""
+    """Return the ``Database`` object for this alias.
+
+    :raises NotSupportedError: If the database vendor is not supported.
+    """
     return _make(connections[alias].vendor, alias)
 
 
 def outbox_alias() -> str:
-    """The alias that outbox rows are written to: ``OUTBOX["DATABASE"]``, or what the routers say."""
+    """Return the alias of the outbox's database.
+
+    This is ``OUTBOX["DATABASE"]`` if it is set, and otherwise the database routers' choice.
+    """
     return outbox_settings().database or alias_for(_outbox_model())
 
 
@@ -95,8 +101,8 @@ def _replacing(routed: str, alias: str) -> Iterator[None]:
 def _make(vendor: str, alias: str) -> Database:
     if vendor not in _VENDORS:
         raise NotSupportedError(
-            f"django_outbox does not know the database vendor {vendor!r} (alias {alias!r});"
-            f" it runs on {', '.join(_VENDORS)}."
+            f"django_outbox does not support the database vendor {vendor!r} (alias "
+            f"{alias!r}). Use one of these: {', '.join(_VENDORS)}."
         )
     module, name = _VENDORS[vendor]
     made: Database = getattr(import_module(module), name)(alias)

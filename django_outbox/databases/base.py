@@ -1,4 +1,4 @@
-"""What the outbox asks of a database. One subclass a vendor."""
+"""The base class for the outbox's database operations. Each database vendor has a subclass."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ from django_outbox.routing import Kind, Ordering
 logger = logging.getLogger("django_outbox.databases.base")
 
 
-# When the next claimable row is due. Reads as far as the first one.
+# Finds when the next claimable row is due. The query stops at the first such row.
 _NEXT_DUE = """
 {with_busy}
 SELECT {seconds} FROM {table} {due_index}
@@ -72,35 +72,39 @@ LIMIT 1
 """
 
 
-#: How often a transaction of ours is run before its deadlock or lock time-out is the caller's.
+#: How often a transaction is attempted before a deadlock or lock timeout is raised to the caller.
 TRANSACTION_ATTEMPTS = 5
-#: Seconds a claim waits for another relay's claim, which takes milliseconds.
+#: How many seconds a claim waits for another relay's claim, which normally takes milliseconds.
 CLAIM_LOCK_TIMEOUT = 10
-#: Seconds the inbox waits for another worker that has the same message, or one of its aggregate.
+#: How many seconds the inbox waits for another worker that is handling the same message, or a
+#: message of the same aggregate.
 INBOX_LOCK_TIMEOUT = 5.0
-#: The same for a message that was waited for in vain before.
+#: The shorter lock timeout for a message whose lock has already timed out once.
 _NEXT_LOCK_TIMEOUT = 0.1
-#: Messages in vain waited for that are remembered.
+#: The maximum number of messages that are remembered because their lock timed out.
 _MOST_HELD = 1000
-#: Rows in one INSERT, and bytes of their messages: MariaDB ends a connection over a statement of 16 MiB, and
-#: quotes in JSON are escaped.
+#: The maximum number of rows and message bytes in one INSERT. MariaDB closes the connection if a
+#: statement exceeds 16 MiB, and escaping the quotes in JSON makes a statement larger.
 ROWS_PER_STATEMENT = 1000
 BYTES_PER_STATEMENT = 4 * 1024 * 1024
 
-#: Producers may manage their transactions by hand; whatever else works on the outbox commits by itself.
+#: Producers may manage their transactions manually, but all other outbox operations need
+#: autocommit.
 AUTOCOMMIT_IS_OFF = (
-    "DATABASES[{alias!r}]['AUTOCOMMIT'] is off, or set_autocommit(False) was called: what a relay claims"
-    " and settles would not be committed, and every message would be published again."
+    "DATABASES[{alias!r}]['AUTOCOMMIT'] is off, or set_autocommit(False) was called. The "
+    "relay's changes would never be committed, so every message would be published again. "
+    "Turn autocommit on."
 )
 
 T = TypeVar("T")
 
 
 class NewMessage(NamedTuple):
-    """A row to be written, checked and encoded. ``payload`` and ``headers`` are JSON text.
+    """A validated and encoded outbox row that is ready to be inserted.
 
-    A named tuple: one is made for every event, and it costs a third of a frozen dataclass. First come the
-    columns that are written as they are: ``NEW_COLUMNS``.
+    ``payload`` and ``headers`` are JSON text. The first fields match ``NEW_COLUMNS`` and are
+    written unchanged. This is a named tuple because one is created for every event, and a frozen
+    dataclass would be slower.
     """
 
     message_id: UUID
@@ -115,28 +119,28 @@ class NewMessage(NamedTuple):
     causation_id: str
     size: int
     index_tag: str = ""
-    """Keyed tag of the member by which support finds a person's messages; empty: none."""
+    """The blind index tag by which a person's messages can be found, or an empty string."""
     kind: str = Kind.EVENT.value
     niceness: int | None = None
     available_at: datetime | None = None
-    """Due then; None: now, by the database's clock, plus ``delay``."""
+    """When the message is due. None means the database's current time plus ``delay``."""
     delay: timedelta = timedelta(0)
     is_fresh: bool = False
-    """The message id was made for this row just now: nobody can have used it, so none need be looked for."""
+    """True if the message id was just generated, so no check for duplicates is needed."""
 
     @property
     def values(self) -> tuple[Any, ...]:
-        """Those of ``NEW_COLUMNS``, in their order."""
+        """Return the values for ``NEW_COLUMNS``, in the same order."""
         return self[: len(NEW_COLUMNS)]
 
 
 class Column(NamedTuple):
-    """A column that a new row brings along."""
+    """The type and default value of a column that is written when a message is inserted."""
 
     type: str
-    """As PostgreSQL calls it."""
+    """The name of the column's type in PostgreSQL."""
     default: object = ...
-    """What the table fills in by itself."""
+    """The column's default value in the database, or ``...`` if it has none."""
 
 
 NEW_COLUMNS = {
@@ -157,16 +161,18 @@ NEW_COLUMNS = {
 }
 
 
-#: Status and time of publishing of a new row: there is nothing left to do here about one for Debezium.
+#: The status and published_at of a new row. A message for Debezium is stored as published.
 SETTLED = """
 CASE {kind} WHEN 'debezium' THEN 'published' ELSE 'pending' END, CASE {kind} WHEN 'debezium' THEN {now} END
 """
 
-# Change data capture. Debezium's event router sends every INSERT that it sees. Where no publication can choose
-# among rows, those for Debezium are copied into a table of their own, which is what it watches, and deleted there
-# in the same transaction: the table is always empty, and only the log has them.
+# Change data capture. Debezium's event router sends every INSERT that it sees. If the database
+# cannot filter its log by row, the messages for Debezium are copied into a separate table that
+# Debezium watches. The copies are deleted in the same transaction, so that table is always empty
+# and they exist only in the log.
 
-#: Columns of the copy, by the same names in both tables. Some are text there: ``Database.copied_as``.
+#: The copied columns, which have the same names in both tables. ``Database.copied_as`` converts
+#: some of them to text.
 COPIED_COLUMNS = ("id", *MESSAGE_COLUMNS)
 _COPY = """
 INSERT INTO {captured} ({columns}) SELECT {values} FROM {listed} ORDER BY id
@@ -177,7 +183,7 @@ UPDATE {table} SET kind = 'debezium', status = 'published', published_at = {now}
 
 
 class Inserted(NamedTuple):
-    """What the database filled in for a new row."""
+    """The values that the database generated for a newly inserted message."""
 
     row_id: int
     available_at: datetime
@@ -185,16 +191,15 @@ class Inserted(NamedTuple):
 
 
 class _RolledBack(Exception):
-    """Ends a transaction of ours without a commit."""
+    """Raised internally to roll back a transaction."""
 
 
 class Database(ABC):
-    """One alias of ``DATABASES``, through the eyes of the outbox.
+    """The operations of the outbox and the inbox on one alias of ``DATABASES``.
 
-    Every method uses the calling thread's connection of Django. ``claim`` and ``settle`` open and
-    commit a transaction of their own and retry what the vendor says may be retried
-    (databases/errors.py); neither may be called inside ``atomic()``, except in tests that wrap
-    everything in one (``TestCase``), where they run as savepoints.
+    Every method uses the calling thread's Django connection. ``claim()`` and ``settle()`` open and
+    commit their own transaction, and retry it after a retryable error (see databases/errors.py). Do
+    not call them inside ``atomic()``, except in a ``TestCase``, where they run in savepoints.
     """
 
     vendor: ClassVar[str]
@@ -207,61 +212,73 @@ class Database(ABC):
 
     @property
     def connection(self) -> BaseDatabaseWrapper:
-        """This thread's connection."""
+        """Return this thread's connection to the database."""
         return connections[self.alias]
 
-    #: What projects open their transactions with, as errors name it.
+    #: The name of the function that opens a transaction on this database, for use in error
+    #: messages.
     atomic_name: ClassVar[str] = "transaction.atomic()"
 
     def atomic(self) -> AbstractContextManager[object]:
-        """A transaction such as projects open, with their own changes in it; within one, a part of it."""
+        """Return a context manager that opens a transaction, or joins the one that is open."""
         return transaction.atomic(using=self.alias)
 
     def durable(self) -> AbstractContextManager[object]:
-        """``atomic`` that is committed when the block ends. Raises ``RuntimeError`` inside of another."""
+        """Return a context manager for a transaction that is committed when its block ends.
+
+        :raises RuntimeError: If another transaction is already open.
+        """
         return transaction.atomic(using=self.alias, durable=True)
 
     def savepoint(self) -> AbstractContextManager[object]:
-        """In an open transaction: take back what ``insert_messages`` has written in a block that raises."""
+        """Return a context manager that undoes ``insert_messages()`` if its block raises an error.
+
+        Use it inside an open transaction.
+        """
         return transaction.atomic(using=self.alias)
 
     @contextmanager
     def rolled_back(self) -> Iterator[None]:
-        """``atomic`` for what is only tried: all of it is taken back at the end."""
+        """Run the block in a transaction that is always rolled back."""
         with suppress(_RolledBack), self.atomic():
             yield
             raise _RolledBack
 
     @property
     def is_in_transaction(self) -> bool:
-        """Whether a statement would not be committed by itself. Connects to nothing."""
+        """Return whether a transaction is open or autocommit is off, without connecting."""
         connection = self.connection
         return compat.in_atomic_block(connection) or not compat.autocommits(connection)
 
     @abstractmethod
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
-        """Write outbox rows in the caller's transaction, one statement per thousand.
+        """Insert outbox rows in the caller's transaction, up to 1,000 per statement.
 
-        Rows whose message id exists already (or stands twice in ``rows``: the first wins) are left
-        out, without an error of the database; the result holds those that were written. A concurrent
-        insert of the same message id is waited for.
+        Return the inserted rows by message id. A row is skipped without an error if its message id
+        already exists or appears earlier in ``rows``. If another transaction is inserting the same
+        message id, wait for that transaction.
         """
 
-    #: The rows with these ids, as they stand after FROM, and what deletes them. Neither waits for other rows.
+    #: A FROM clause and a DELETE statement for the rows with the given ids. Neither waits for locks
+    #: on other rows.
     listed: ClassVar[str] = "{table} WHERE id IN ({ids})"
     delete_listed: ClassVar[str] = "DELETE FROM {table} WHERE id IN ({ids})"
-    #: The SQL that makes text of a column for Debezium, where it has to be given copies.
+    #: SQL expressions that convert columns to text when rows are copied for Debezium.
     copied_as: ClassVar[Mapping[str, str]] = {}
 
     @property
     def copies_captured(self) -> bool:
-        """Whether the log cannot be filtered by row, so that Debezium has a table of its own."""
+        """Return whether messages for Debezium must be copied into a separate table.
+
+        This is necessary if the database cannot filter its log by row.
+        """
         return False
 
     def capture(self, row_ids: Sequence[int]) -> None:
-        """Have Debezium see these messages, which the caller's transaction has written for it.
+        """Make Debezium see these messages, which the caller's transaction has just inserted.
 
-        With ``"published": 0`` their rows are gone at the commit: the log is all that Debezium needs.
+        If the retention of published messages is 0, the rows are deleted in the same transaction,
+        because Debezium needs only the log.
         """
         if self.copies_captured:
             self._copy(row_ids)
@@ -269,7 +286,7 @@ class Database(ABC):
             self._execute_on(self.delete_listed, self.table, row_ids)
 
     def capture_again(self, row_ids: Sequence[int]) -> None:
-        """Have Debezium publish these messages, which were published before, by whomever."""
+        """Make Debezium publish these messages again, even if a relay sent them first."""
         self._execute_on(_CAPTURE_AGAIN, self.table, row_ids)
         if self.copies_captured:
             self._copy(row_ids)
@@ -282,7 +299,7 @@ class Database(ABC):
         self._execute_on(self.delete_listed, captured, row_ids)
 
     def _execute_on(self, sql: str, table: str, row_ids: Sequence[int], **words: str) -> None:
-        """Run the statement for the rows, at most a thousand at a time."""
+        """Run the statement for the given row ids, up to 1,000 at a time."""
         with self.connection.cursor() as cursor:
             for chunk in chunks(row_ids):
                 named = {"table": table, "ids": ", ".join(map(str, chunk))}
@@ -290,10 +307,11 @@ class Database(ABC):
                 cursor.execute(sql.format(**words), ())
 
     def claim(self, limits: Limits, leased_by: str) -> Batch | None:
-        """Take due rows under a new lease, or None where nothing is due.
+        """Lease a batch of due messages and return it, or return None if no message is due.
 
-        Counts the attempt, passes over what others hold, keeps order within aggregates whatever the
-        number of relays, and returns rows sorted by id.
+        The claim counts an attempt for each message and skips messages that other relays have
+        leased. It keeps the order within each aggregate, however many relays are running. The batch
+        is sorted by row id.
         """
         started = monotonic()
         lease = Lease.new(limits.lease, leased_by)
@@ -305,9 +323,10 @@ class Database(ABC):
     def settle(
         self, token: UUID, settlements: Mapping[int, Settlement], *, delete_published: bool = False
     ) -> set[int]:
-        """Write what became of the rows (by row id) in one transaction, fenced by the lease's token.
+        """Record the outcome of each claimed message in one transaction.
 
-        Returns the rows whose lease has another token by now: they are lost, and left as they are.
+        ``settlements`` maps row ids to outcomes. A row is changed only if its lease still has this
+        ``token``. Return the ids of the rows that were left unchanged because their lease was lost.
         """
         if not settlements:
             return set()
@@ -318,10 +337,13 @@ class Database(ABC):
 
     @abstractmethod
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
-        """Claim in a transaction of its own; returns rows of ``CLAIMED_COLUMNS``."""
+        """Claim messages in a new transaction, and return their ``CLAIMED_COLUMNS``."""
 
     def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:
-        """Settle in a transaction of its own; returns the ids of the rows whose lease still held."""
+        """Write the outcomes in a new transaction.
+
+        Return the ids of the rows that were still leased.
+        """
         statements = []
         if settled.published:
             sql = SETTLE_BY_DELETE if delete_published else SETTLE
@@ -340,7 +362,7 @@ class Database(ABC):
         return written
 
     def _settling(self, sql: str, changes: str) -> str:
-        """A settle statement in this database's SQL dialect."""
+        """Return a statement that records outcomes, in this database's SQL dialect."""
         words = self.dialect
         changes = changes.format(now=words.now, due=words.due)
         return sql.format(
@@ -348,7 +370,10 @@ class Database(ABC):
         )
 
     def _transaction_for(self, statements: int) -> AbstractContextManager[CursorWrapper]:
-        """A transaction for several statements; a single one autocommits, which saves two round trips."""
+        """Return a context manager with a cursor for running this number of statements atomically.
+
+        A single statement runs in autocommit mode, which saves two round trips.
+        """
         is_alone = statements == 1 and self.connection.get_autocommit()
         return self.connection.cursor() if is_alone else self.transaction()
 
@@ -358,16 +383,19 @@ class Database(ABC):
         rows: Sequence[Mapping[str, object]],
         max_wait: float = INBOX_LOCK_TIMEOUT,
     ) -> set[UUID]:
-        """Insert ProcessedMessage rows in the caller's transaction; returns the ids that were new.
+        """Insert inbox rows in the caller's transaction, and return the message ids that were new.
 
-        ``rows`` map the column names (without consumer, id and processed_at) to values. A concurrent
-        insert of the same id is waited for: not new if it commits, new if it rolls back. A conflict
-        raises nothing and breaks no transaction, with one exception: on MySQL and MariaDB, when the
-        first rolls back while several wait for it, InnoDB calls it a deadlock of those who waited;
-        one goes on, the others' transactions are rolled back with an error that ``is_retryable``.
+        Each item of ``rows`` maps column names to values, without consumer, id and processed_at. If
+        another transaction is inserting the same message id, wait for it. The id is new only if
+        that transaction rolls back.
 
-        ``max_wait``: seconds to wait at most; then ``MessageInProgress`` is raised. What follows in the
-        transaction waits as it would have before. On MySQL the server's own time-out counts.
+        A duplicate raises no error, with one exception. On MySQL and MariaDB, if several
+        transactions wait for one that rolls back, InnoDB reports a deadlock. One of them continues,
+        and the others are rolled back with a retryable error.
+
+        ``max_wait`` is the number of seconds to wait before ``MessageInProgress`` is raised. It
+        does not affect later statements of the transaction. On MySQL, the server's own lock timeout
+        applies instead.
         """
         ids = {(consumer, row["message_id"]) for row in rows}
         was_held = not self._held_elsewhere.isdisjoint(ids)
@@ -386,18 +414,22 @@ class Database(ABC):
         return new
 
     def insert_missing(self, rows: Sequence[Model]) -> None:
-        """Insert instances of one model in the caller's transaction, but for those whose key is there."""
+        """Insert instances of one model in the caller's transaction, skipping existing keys."""
         type(rows[0])._base_manager.using(self.alias).bulk_create(rows, ignore_conflicts=True)
 
     @abstractmethod
     def _insert_new(
         self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
-        """``insert_new``, but a lock timeout raises the database's own error."""
+        """Do the work of ``insert_new()``, but raise the database's own error on a lock timeout."""
 
     @contextmanager
     def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
-        """In the open transaction, wait for the locks of others no longer than ``insert_new`` does."""
+        """Raise ``MessageInProgress`` if a statement in the block times out waiting for a lock.
+
+        Use it inside an open transaction. ``max_wait`` is the timeout in seconds, if the database
+        can set one for a block.
+        """
         try:
             yield
         except DatabaseError as error:
@@ -407,27 +439,28 @@ class Database(ABC):
 
     @abstractmethod
     def one_at_a_time(self, name: str) -> AbstractContextManager[bool]:
-        """Try to be the only one, in this database, that does the named work; yields whether it is.
+        """Try to take a database-wide lock with this name, and yield whether that succeeded.
 
-        Held until the block ends, across transactions; never waits.
+        This never waits. The lock is held until the block ends, even across transactions.
         """
 
     @property
     @abstractmethod
     def dialect(self) -> Dialect:
-        """The words in which this database differs from the others."""
+        """Return the pieces of SQL that are specific to this database."""
 
     def blocked(self) -> Fragment:
-        """The condition of the pending rows that order holds back now, as the routes want it."""
+        """Return a SQL condition for rows that wait for an earlier row of their aggregate."""
         routes = outbox_settings().routes
         unordered = routes.topics_by_ordering(Ordering.NONE)
         blocking = routes.topics_blocked_by_dead()
         return blocked(self.dialect, self.table, unordered, blocking, routes.kinds)
 
     def seconds_until_due(self, limits: Limits) -> float | None:
-        """Seconds until a claim would find something: 0 now, None while nothing waits for its time.
+        """Return the number of seconds until a message can be claimed, or None if there is none.
 
-        Rows held back by order, and rows under a live lease, do not count. Reads only.
+        0 means that a message can be claimed now. Blocked and leased messages are ignored. This
+        method does not write to the database.
         """
         by_time = replace(limits, by_priority=False)
         seconds = self.dialect.seconds_until_due
@@ -467,13 +500,13 @@ class Database(ABC):
         return text, tuple(limits.due_since if each is DUE_SINCE else each for each in params)
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
-        """The database's time, and the result of each query."""
+        """Return the database's current time, followed by the result of each query."""
         return bounded.scalars(self.connection, queries)
 
     def grouped(
         self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, most: int
     ) -> list[Group]:
-        """The largest groups of these rows, and the least value of the column ``oldest`` in each."""
+        """Return the largest groups of the rows, each with its minimum of the column ``oldest``."""
         return bounded.grouped(self.connection, rows, by, oldest, most)
 
     def search(
@@ -485,37 +518,45 @@ class Database(ABC):
         newest_first: bool,
         most: int | None,
     ) -> list[tuple[Any, ...]]:
-        """The wanted messages among the rows of these parts: id, status, topic, the beginning of the last
-        error, and whether it is in flight."""
+        """Return the messages that are in one of the ``parts`` and match the filters of ``wanted``.
+
+        Each result has the id, the status, the topic, the start of the last error, and whether the
+        message is in flight.
+        """
         return bounded.search(
             self.connection, parts, wanted, head, newest_first=newest_first, most=most
         )
 
     def listener(self) -> WorkListener:
-        """A listener that is woken by new rows. Raises ``NotSupportedError`` where there is none."""
-        raise NotSupportedError(f"{self.vendor} has no LISTEN and NOTIFY")
+        """Return a listener that wakes the relay when messages are enqueued.
+
+        :raises NotSupportedError: If the database or its driver has no notifications.
+        """
+        raise NotSupportedError(f"{self.vendor} does not support LISTEN and NOTIFY.")
 
     def problems(self) -> list[tuple[str, str]]:
-        """What the configuration of this alias makes wrong, as (problem, hint). Connects to nothing."""
+        """Return a (problem, hint) pair for each unsuitable setting, without connecting."""
         if self.connection.features.supports_timezones:
             return []
         zone = self.connection.settings_dict["TIME_ZONE"] if settings.USE_TZ else settings.TIME_ZONE
         if zone in (None, "UTC"):
             return []
         problem = (
-            f"The outbox keeps its times in UTC, but Django reads those of the database"
-            f" {self.alias!r} as times in {zone}: what is shown and filtered is hours off."
+            "The outbox stores timestamps in UTC, but Django reads timestamps from the "
+            f"database {self.alias!r} in the time zone {zone}. Displayed times and date "
+            "filters will be wrong."
         )
-        return [(problem, "Leave TIME_ZONE out of the alias's settings, and USE_TZ on.")]
+        return [(problem, "Remove TIME_ZONE from this entry of DATABASES, and set USE_TZ = True.")]
 
     def server_problems(self) -> list[tuple[str, str]]:
-        """What the server lacks or is set up wrong for, as (problem, hint). Asks the server."""
+        """Query the server, and return a (problem, hint) pair for each problem with its setup."""
         return []
 
     def retrying(self, work: Callable[[], T]) -> T:
-        """Run one transaction, and again where the database took it back (databases/errors.py).
+        """Run ``work`` as one transaction, and retry it after a deadlock or a similar conflict.
 
-        Inside a transaction of the caller it runs once: what is lost there is not ours to repeat.
+        If the caller has a transaction open, ``work`` runs only once, because the caller's earlier
+        statements cannot be repeated here.
         """
         attempts = 1 if self.is_in_transaction else TRANSACTION_ATTEMPTS
         for attempt in range(1, attempts):
@@ -528,36 +569,38 @@ class Database(ABC):
         return work()
 
     def warn_of_stuck_claim(self) -> None:
-        """Say that a claim has waited in vain."""
+        """Log a warning that a claim timed out while it was waiting for a lock."""
         logger.warning(
-            "Nothing was claimed for %d s: another relay is at its claim, or the table is locked.",
+            "The relay waited %d s without claiming messages, because another relay holds "
+            "the claim lock or the table is locked.",
             CLAIM_LOCK_TIMEOUT,
             extra={"event": "claim_waits", "database": self.alias},
         )
 
     @property
     def is_read_only(self) -> bool:
-        """Whether the server takes no writes, as a replica does not. Asks the server."""
+        """Ask the server whether it is read-only, as a replica is."""
         return False
 
     def begin_effect(self) -> str | None:
-        """Call in the open transaction, before code that may catch errors.
+        """Mark the point in the open transaction at which a consumer's handler starts.
 
-        Returns what ``refuse_undone`` wants to know afterwards.
+        The handler may catch database errors. Afterwards, pass the returned value to
+        ``refuse_undone()`` to find out whether such an error has broken the transaction.
         """
         return None
 
     def refuse_undone(self, effect: str | None) -> None:
-        """Raise ``EffectUndone`` where what was written since can only be rolled back, or was already.
+        """Raise ``EffectUndone`` if the writes since ``begin_effect()`` cannot be committed.
 
-        At the end of its block Django would roll it back, or commit the rest, and say nothing.
+        Without this check, Django would silently roll them back, or commit only the later writes.
         """
         if self._is_undone:
             raise EffectUndone(self.alias) from self.loss
 
     @property
     def loss(self) -> InterfaceError | None:
-        """An error to raise if this thread's connection broke in the open transaction, even unnoticed."""
+        """Return an error to raise if the connection broke during the open transaction, or None."""
         connection = self.connection
         if (
             connection.connection is None
@@ -577,9 +620,10 @@ class Database(ABC):
 
     @contextmanager
     def transaction(self) -> Iterator[CursorWrapper]:
-        """A short transaction of its own, and a cursor in it.
+        """Open a short transaction, and yield a cursor.
 
-        Raises ``ImproperlyConfiguredOutbox`` where autocommit is off: nothing would ever be committed.
+        :raises ImproperlyConfiguredOutbox: If autocommit is off, because the transaction would
+            never be committed.
         """
         connection = self.connection
         if not compat.in_atomic_block(connection) and not connection.get_autocommit():
@@ -589,10 +633,11 @@ class Database(ABC):
 
     @contextmanager
     def transaction_between_claims(self) -> Iterator[CursorWrapper]:
-        """``transaction``, for whoever locks pending messages. Keep it short.
+        """Open a transaction in which pending messages can be locked safely, and yield a cursor.
 
-        Where a claim would pass over them, and take what comes after them in their aggregate, no relay
-        claims ordered messages meanwhile.
+        On some databases, a claim would skip the locked messages and take later messages of their
+        aggregate. On those databases, no relay claims ordered messages during this transaction, so
+        keep it short.
         """
         with self.transaction() as cursor:
             yield cursor
@@ -605,45 +650,55 @@ class Database(ABC):
         """
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:  # noqa: B027 - most need not be told
-        """Have the rest of the transaction read tables in the order of their indexes, whatever the
-        statistics say, which are of a time when the table looked different: a queue's always are."""
+        """Make the rest of the transaction read tables in index order.
+
+        The planner's statistics are unreliable for a queue table, whose contents change quickly.
+        """
 
     def notice_lost_server(self) -> None:  # noqa: B027 - a setting of one driver
-        """Have this thread's connection notice within seconds that the server's machine is gone.
+        """Make this thread's connection detect an unreachable server within seconds.
 
-        For loops that nobody waits for: without it they may stand still for a quarter of an hour.
+        Use this in long-running loops, which could otherwise hang for about 15 minutes.
         """
 
     def notice_lost_client(self) -> None:  # noqa: B027 - a setting of one server
-        """Have the server end this thread's session soon after this machine is gone, and with it the locks
-        for which others wait. Call it before the transaction; it costs something once a connection.
+        """Make the server end this thread's session soon if this machine stops responding.
+
+        Ending the session releases its locks. Call this before a transaction begins. It costs one
+        query per connection.
         """
 
     def refresh_connection(self) -> None:
-        """Close this thread's connection if it broke or is too old: for loops, between two turns."""
+        """Close this thread's connection if it is broken or too old.
+
+        Call it between loop iterations.
+        """
         refresh(self.connection)
 
     @cached_property
     def table(self) -> str:
-        """The outbox's table, quoted."""
+        """Return the quoted name of the outbox table."""
         return self._table_of("OutboxMessage")
 
     @cached_property
     def inbox_table(self) -> str:
-        """The inbox's table, quoted."""
+        """Return the quoted name of the inbox table."""
         return self._table_of("ProcessedMessage")
 
     def _table_of(self, model: str) -> str:
-        # By name: the models' modules import this package for their indexes.
+        # The model is looked up by name, because importing it here would be a circular import.
         return self.quote(apps.get_model("django_outbox", model)._meta.db_table)
 
     def quote(self, name: str) -> str:
-        """A table or column name quoted for this database."""
+        """Return the table or column name, quoted for this database."""
         return self.connection.ops.quote_name(name)
 
 
 def inserted(found: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, Inserted]:
-    """What an INSERT returned (message id, row id, due, written) as the contract wants it."""
+    """Convert the rows that an INSERT returned to ``Inserted`` tuples, keyed by message id.
+
+    Each row has the message id, the row id, ``available_at`` and ``created_at``.
+    """
     return {
         message_id if isinstance(message_id, UUID) else UUID(message_id): Inserted(
             row_id, as_model_value(due), as_model_value(written)
@@ -653,7 +708,7 @@ def inserted(found: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, In
 
 
 def processed_row(row: Mapping[str, Any]) -> tuple[UUID, str, str, str, int | None]:
-    """An inbox row as ``insert_new`` takes it, with what may be left out filled in."""
+    """Convert an inbox row from a mapping to a tuple, with defaults for the missing values."""
     message_id = row["message_id"]
     return (
         message_id if isinstance(message_id, UUID) else UUID(str(message_id)),
@@ -665,13 +720,16 @@ def processed_row(row: Mapping[str, Any]) -> tuple[UUID, str, str, str, int | No
 
 
 def chunks(rows: Sequence[T]) -> Iterator[Sequence[T]]:
-    """The rows in pieces of what one statement writes."""
+    """Split the rows into chunks of at most ``ROWS_PER_STATEMENT`` rows."""
     for start in range(0, len(rows), ROWS_PER_STATEMENT):
         yield rows[start : start + ROWS_PER_STATEMENT]
 
 
 def message_chunks(rows: Sequence[NewMessage]) -> Iterator[Sequence[NewMessage]]:
-    """``chunks`` of messages, which may be large; one is written whatever its size."""
+    """Split the messages into chunks whose number of rows and bytes fit into one statement.
+
+    A message that exceeds the byte limit gets a chunk of its own.
+    """
     for chunk in chunks(rows):
         start = size = 0
         for position, row in enumerate(chunk):
@@ -683,32 +741,35 @@ def message_chunks(rows: Sequence[NewMessage]) -> Iterator[Sequence[NewMessage]]
 
 
 class WorkListener(ABC):
-    """Sleeps until rows are written. Owns a connection of its own; not shared between threads.
+    """Let a relay sleep until new messages are enqueued.
 
-    A connection that is lost, or cannot be had, is logged and never raised: the relay polls meanwhile.
+    A listener has its own connection and must not be shared between threads. Connection errors are
+    logged instead of raised, and the relay polls until the connection is restored.
     """
 
     @abstractmethod
     def prepare(self) -> bool:
-        """Announce that this relay is about to sleep. False: it cannot be announced now, poll instead.
+        """Announce that this relay is about to sleep, and return whether that succeeded.
 
-        After True the caller looks for due rows once more, then calls ``wait``. The announcement lasts
-        until ``cancel``: whoever is woken and finds nothing sleeps on under it. After False the caller
-        may ``wait`` as well, for no longer than it would poll: one relay at a time is announced, and
-        the others hear what wakes it.
+        If the result is True, check for due messages once more and then call ``wait()``. The
+        announcement lasts until ``cancel()``, so a relay that wakes up and finds nothing can wait
+        again.
+
+        If the result is False, call ``wait()`` for no longer than the poll interval. Only one relay
+        can be announced at a time, but the others receive the same notifications.
         """
 
     @abstractmethod
     def wait(self, seconds: float, wake_fd: int | None = None) -> bool:
-        """Sleep until woken, until ``wake_fd`` is readable, or for that long. True: woken by new rows.
+        """Sleep until a notification arrives, ``wake_fd`` is readable or ``seconds`` have passed.
 
-        Nothing is read from ``wake_fd``.
+        Return True if a notification of new messages arrived. Nothing is read from ``wake_fd``.
         """
 
     @abstractmethod
     def cancel(self) -> None:
-        """Take the announcement back: this relay is at work and need not be woken."""
+        """Tell producers that this relay is awake and needs no notifications."""
 
     @abstractmethod
     def close(self) -> None:
-        """Let go of the connection. The listener can be used again."""
+        """Close the connection. The listener reconnects if it is used again."""

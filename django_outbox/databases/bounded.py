@@ -1,6 +1,7 @@
-"""Statements that read a bounded number of rows, however many there are: counts, groups, searches, estimates.
+"""Counts, groupings, searches and estimates that read a limited number of rows.
 
-Each takes querysets whose slices are the bounds, so that an index gives their rows.
+The functions take sliced querysets that an index can answer. The slice limits how many rows are
+read, however large the table is.
 """
 
 from __future__ import annotations
@@ -18,17 +19,20 @@ from django_outbox.databases.clock import sql_of_now
 
 
 class ScalarQuery(NamedTuple):
-    """How many rows there are; or the value of the first one."""
+    """A query with a single result: either a number of rows, or the value in the first row."""
 
     rows: QuerySet[Any, Any]
     where: str = ""
-    """A column by which rows count: only where it is true."""
+    """The name of a boolean column. If it is set, only rows in which it is true are counted."""
     is_value: bool = False
-    """Asked for is the only value of the first row."""
+    """If True, the result is the single value of the first row instead of a count."""
 
 
 def scalars(connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
-    """The time, and the result of each query: in one statement, so that all of it is of one moment."""
+    """Return the database's current time, followed by the result of each query.
+
+    All queries run in one statement, so their results are consistent with each other.
+    """
     now, params = sql_of_now(connection)
     columns, params = [now], [*params]
     for query in queries:
@@ -45,16 +49,16 @@ def scalars(connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]) -> 
 
 
 class Group(NamedTuple):
-    """Rows that are equal in some columns."""
+    """A summary of the rows that have the same values in the grouping columns."""
 
     key: tuple[Any, ...]
     number: int
     oldest: Any
     total: int
-    """The number of rows in all groups, listed or not."""
+    """The number of rows in all groups, including the groups that were not returned."""
 
 
-# The sum is that of all groups: it is taken before the LIMIT.
+# The sum covers all groups, because it is computed before the LIMIT applies.
 _GROUPED = """
 SELECT {by}, count(*), min({oldest}), sum(count(*)) OVER () FROM ({rows}) AS grouped
 GROUP BY {by} ORDER BY count(*) DESC, {by} LIMIT {most}
@@ -68,7 +72,10 @@ def grouped(
     oldest: str,
     most: int,
 ) -> list[Group]:
-    """The largest groups. ``oldest`` is the column whose least value each tells."""
+    """Group the rows by the columns in ``by``, and return the ``most`` largest groups.
+
+    Each group includes its minimum value of the column ``oldest``.
+    """
     sql, params = compat.sql_of(rows)
     statement = _GROUPED.format(rows=sql, by=", ".join(by), oldest=oldest, most=most)
     with connection.cursor() as cursor:
@@ -88,12 +95,14 @@ def search(
     newest_first: bool,
     most: int | None,
 ) -> list[tuple[Any, ...]]:
-    """Id, status, topic, the head of the last error and whether it is in flight, of the wanted messages
-    that are in one of the parts.
+    """Return the messages that are in one of the ``parts`` and match the filters of ``wanted``.
 
-    What indexes give stands in the place of the table and under its name, so that the conditions of the
-    queryset, as Django writes them, are about its rows. As a condition of its own a planner that is wrong
-    about it would read the rest of the table; behind a LIMIT it cannot.
+    Each result has the id, the status, the topic, the first ``head`` characters of the last error,
+    and whether the message is in flight.
+
+    The union of the parts is given the table's name as an alias, so the conditions that Django
+    generates for ``wanted`` apply to it. Because each part has a LIMIT, a bad query plan cannot
+    scan the rest of the table.
     """
     quote = connection.ops.quote_name
     now, now_params = sql_of_now(connection)
@@ -117,16 +126,15 @@ def search(
     return found
 
 
-# About how many rows a query would find, from what the database knows already. No row is read.
-#
-# Where a table has millions of rows, people are served by a good guess now rather than by an exact
-# number in a while.
+# Row estimates from the database's statistics, which read no rows. For a table with millions of
+# rows, a quick estimate is more useful than a slow exact count.
 
 
 def estimated_rows(queries: Sequence[QuerySet[Any, Any]]) -> list[int] | None:
-    """The planner's estimates, in one statement; None where the database has none (SQLite).
+    """Return the query planner's estimate of the number of rows for each query.
 
-    The queries are all of one database. Estimates are as old as the last ANALYZE.
+    Return None if the database gives no estimates, like SQLite. All queries must use the same
+    database. The estimates date from the last ANALYZE.
     """
     if not queries:
         return []
@@ -134,14 +142,15 @@ def estimated_rows(queries: Sequence[QuerySet[Any, Any]]) -> list[int] | None:
     estimate = _ESTIMATES.get(connection.vendor)
     if estimate is None:
         return None
-    # As scalar subqueries: they are planned and never run, so it matters not how many rows they have.
+    # The queries become scalar subqueries. They are planned but never run, so it does not matter
+    # that they would return several rows.
     parts = [compat.sql_of(query) for query in queries]
     text = ", ".join(f"({sql})" for sql, _ in parts)
     return estimate(connection, text, [param for _, params in parts for param in params])
 
 
 def _by_postgresql(connection: BaseDatabaseWrapper, sql: str, params: list[Any]) -> list[int]:
-    # Each subquery becomes an InitPlan of its own, in their order.
+    # Each subquery becomes a separate InitPlan, in the order of the subqueries.
     with connection.cursor() as cursor:
         cursor.execute(f"EXPLAIN (FORMAT JSON) SELECT {sql}", params)
         (found,) = cursor.fetchone()
@@ -151,12 +160,13 @@ def _by_postgresql(connection: BaseDatabaseWrapper, sql: str, params: list[Any])
 
 def _by_mysql(connection: BaseDatabaseWrapper, sql: str, params: list[Any]) -> list[int]:
     with connection.cursor() as cursor:
-        # MySQL 9 draws a tree unless it is told the format.
+        # MySQL 9 uses the tree format by default.
         cursor.execute(f"EXPLAIN FORMAT=TRADITIONAL SELECT {sql}", params)
         columns = [column[0] for column in cursor.description]
         found = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
     subqueries = sorted((row for row in found if row["table"] is not None), key=lambda r: r["id"])
-    # Not reduced by "filtered": MySQL takes a third for each comparison, whatever the table holds.
+    # Ignore the column "filtered", because MySQL assumes that each comparison matches a third of
+    # the rows, whatever the table contains.
     return [int(row["rows"] or 0) for row in subqueries]
 
 

@@ -1,7 +1,8 @@
-"""What Debezium needs of a database's log: its connector's settings, and whether the server fits.
+"""Generate the settings of a Debezium connector, and check that the server supports it.
 
-On PostgreSQL from version 15 on, a publication shows it the outbox's own table, and of that only the INSERTs of
-messages that are for it. Elsewhere it reads a table of their own (databases/base.py).
+On PostgreSQL 15 and later, Debezium reads the outbox table through a publication that contains only
+the inserts of messages for Debezium. On other databases, it reads a separate table to which those
+messages are copied (see databases/base.py).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.databases import compat, database_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
-#: Also the prefix of the log messages by which an idle connector moves on.
+#: The name of the publication. It is also the prefix of the connector's heartbeat log messages.
 PUBLICATION: Final = "django_outbox"
 #: Seconds to wait for a slot to advance. Kafka Connect confirms its position once a minute by default.
 SLOT_WAIT: Final = 120
@@ -29,11 +30,11 @@ SLOT_WAIT: Final = 120
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """One thing that Debezium needs, as it is."""
+    """The result of checking one thing that Debezium needs from the database server."""
 
     text: str
     remedy: str = ""
-    """What to do about it. Empty: nothing, it is as it has to be."""
+    """How to fix the problem. This is empty if there is nothing to fix."""
     is_verified: bool = True
     """False if it could not be found out whether the requirement is met."""
 
@@ -50,9 +51,9 @@ def heartbeat_topic(alias: str) -> str:
 
 
 class Log(ABC):
-    """The log of one database, as the connector's ``user`` is to read it."""
+    """The change log of one database, which a Debezium connector reads as the given ``user``."""
 
-    #: In every connector of this kind.
+    #: The settings that all connectors for this database vendor share.
     settings: ClassVar[Mapping[str, str]] = {}
 
     def __init__(self, alias: str, user: str = "") -> None:
@@ -66,19 +67,20 @@ class Log(ABC):
 
     @property
     def connector(self) -> dict[str, str]:
-        """The settings of the connector, but for its password."""
-        host = self._setting("HOST") or "/"  # a socket's directory
+        """Return the connector's settings, without the password."""
+        host = self._setting("HOST") or "/"  # A path is the directory of a Unix socket.
         return {
             "topic.prefix": self.name,
             "database.hostname": "localhost" if host.startswith("/") else host,
             "database.port": self._setting("PORT") or self.settings["database.port"],
             "database.user": self.user,
             **{name: value for name, value in self.settings.items() if name != "database.port"},
-            # What was written before the connector came is for others, or was lost: outbox_replay sends it.
+            # Do not send rows that existed before the connector. They were either meant for a relay
+            # or were missed, and outbox_replay can send the missed ones.
             "snapshot.mode": "no_data",
             "tombstones.on.delete": "false",
             "heartbeat.interval.ms": "10000",
-            # They would be among the message's own.
+            # Otherwise Debezium would add its own headers to those of the message.
             "extended.headers.enabled": "false",
         }
 
@@ -95,14 +97,14 @@ class Log(ABC):
             return list(cursor.fetchall())
 
 
-# Version 14 has no row filters, and no column for them.
+# PostgreSQL 14 has no row filters and no "rowfilter" column, so the row is read as JSON.
 _PUBLICATION = """
 SELECT pubinsert AND NOT (pubupdate OR pubdelete OR pubtruncate), tablename,
     coalesce(to_jsonb(published) ->> 'rowfilter', '') LIKE '%%''debezium''%%'
 FROM pg_publication LEFT JOIN pg_publication_tables AS published USING (pubname)
 WHERE pubname = %s
 """
-# On Amazon RDS nobody has the attribute, but there is a role.
+# On Amazon RDS, users get the role rds_replication instead of the REPLICATION attribute.
 _MAY_READ = """
 SELECT rolsuper OR rolreplication OR EXISTS (
     SELECT FROM pg_roles AS granted
@@ -126,7 +128,7 @@ _REPLAY = (
 
 
 class WriteAheadLog(Log):
-    """PostgreSQL, through its own plugin ``pgoutput``."""
+    """PostgreSQL's write-ahead log, which Debezium reads with the built-in plugin ``pgoutput``."""
 
     settings: ClassVar[Mapping[str, str]] = {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
@@ -134,15 +136,16 @@ class WriteAheadLog(Log):
         "plugin.name": "pgoutput",
         "publication.name": PUBLICATION,
         "publication.autocreate.mode": "disabled",
-        # While other tables alone are written to, the connector sees nothing, and the server keeps the whole log
-        # for it. This is something to see; it is sent nowhere.
+        # If only other tables are written to, the connector receives nothing, its slot does not
+        # advance, and the server keeps the whole log. This heartbeat makes the slot advance. It is
+        # not sent to the broker.
         "heartbeat.action.query": f"SELECT pg_logical_emit_message(false, '{PUBLICATION}', '')",
         "message.prefix.exclude.list": PUBLICATION,
     }
 
     @property
     def connector(self) -> dict[str, str]:
-        """The settings of the connector, but for its password."""
+        """Return the connector's settings, without the password."""
         options = self.connection.settings_dict["OPTIONS"]
         tls = {"database.sslmode": str(options["sslmode"])} if "sslmode" in options else {}
         return {
@@ -154,7 +157,7 @@ class WriteAheadLog(Log):
         }
 
     def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
-        """The log's level, the publication, the user's right to read, and how far the slot is."""
+        """Check ``wal_level``, the publication, the user's privileges and the replication slot."""
         [(level,)] = self._ask("SHOW wal_level")
         restart = "ALTER SYSTEM SET wal_level = 'logical', and restart the server."
         yield Requirement(f"wal_level is {level}.", "" if level == "logical" else restart)
@@ -183,10 +186,12 @@ class WriteAheadLog(Log):
         if not found:
             return Requirement(f"There is no publication {PUBLICATION}.", create)
         if found == [(True, self.table, self.is_filtered)]:
-            return Requirement(f"The publication {PUBLICATION} shows what is for Debezium alone.")
+            return Requirement(
+                f"The publication {PUBLICATION} contains only the messages for Debezium."
+            )
         return Requirement(
-            f"The publication {PUBLICATION} shows more than the new messages for Debezium, or other ones:"
-            " everything that it shows is sent.",
+            f"The publication {PUBLICATION} is not limited to the new messages for Debezium. "
+            "The connector sends everything that the publication contains.",
             f"DROP PUBLICATION {PUBLICATION}; {create}",
         )
 
@@ -208,14 +213,15 @@ class WriteAheadLog(Log):
         found = self._ask(_SLOT, self.name)
         create = f"SELECT pg_create_logical_replication_slot('{self.name}', 'pgoutput');"
         if not found:
-            text = f"There is no slot {self.name}: the server keeps nothing for a connector."
+            text = f"There is no slot {self.name}, so the server keeps no log for a connector."
             if self._has_messages():
                 text += f" Messages for Debezium were already enqueued. Create the slot, then {_REPLAY}."
             return Requirement(text, create)
         [(is_active, status, read, written, behind)] = found
         if status == "lost":
             return Requirement(
-                f"The slot {self.name} is lost: the server has removed what was not yet read.",
+                f"The slot {self.name} is lost: the server has removed log entries that the "
+                "connector had not read.",
                 f"Stop the connector. SELECT pg_drop_replication_slot('{self.name}'); {create} Start the"
                 f" connector without its old offsets, then {_REPLAY}.",
             )
@@ -225,7 +231,8 @@ class WriteAheadLog(Log):
         if status != "reserved":
             return Requirement(
                 f"{text} The server keeps more than max_wal_size for it.",
-                "See in the connector's log why it does not keep up, before the disk is full or the slot lost.",
+                "Check the connector's log to see why it is behind, before the disk fills "
+                "up or the slot is lost.",
             )
         return Requirement(text)
 
@@ -274,7 +281,7 @@ WHERE grantee LIKE %s AND privilege_type IN ('REPLICATION SLAVE', 'REPLICATION C
 
 
 class BinaryLog(Log):
-    """MySQL and MariaDB."""
+    """The binary log of MySQL and MariaDB."""
 
     settings: ClassVar[Mapping[str, str]] = {
         "connector.class": "io.debezium.connector.mysql.MySqlConnector",
@@ -285,10 +292,10 @@ class BinaryLog(Log):
 
     @property
     def connector(self) -> dict[str, str]:
-        """The settings of the connector, but for its password."""
+        """Return the connector's settings, without the password."""
         settings = {
             **super().connector,
-            # Among the servers and readers of one replication each has its own.
+            # Every server and reader in a replication setup needs a unique id.
             "database.server.id": str(crc32(self.name.encode()) % 2**31 + 1),
             "database.include.list": self._setting("NAME"),
             "table.include.list": f"{self._setting('NAME')}.{self.table}",
@@ -298,7 +305,7 @@ class BinaryLog(Log):
         return settings
 
     def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
-        """The log's format, and the user's right to read."""
+        """Check the binary log's settings and the user's privilege to read it."""
         places = ", ".join(["%s"] * len(_VARIABLES))
         found = dict(
             self._ask(f"SHOW GLOBAL VARIABLES WHERE Variable_name IN ({places})", *_VARIABLES)
@@ -324,14 +331,15 @@ _LOGS: Final[Mapping[str, type[Log]]] = {"postgresql": WriteAheadLog, "mysql": B
 
 
 def log_class(alias: str) -> type[Log]:
-    """What reads the log of this database; asks no server.
+    """Return the ``Log`` subclass for this database, without connecting to the server.
 
-    Raises ``ImproperlyConfiguredOutbox`` where Debezium cannot publish from it.
+    :raises ImproperlyConfiguredOutbox: If Debezium cannot publish from this database.
     """
     vendor = connections[alias].vendor
     if vendor not in _LOGS:
         raise ImproperlyConfiguredOutbox(
-            f"Debezium cannot publish from the database {alias!r} ({vendor}), only from PostgreSQL, MySQL and"
-            " MariaDB: 'published_by': 'debezium' in OUTBOX['ROUTES'] would have events go nowhere."
+            f"Debezium cannot publish from the database {alias!r} ({vendor}), only from "
+            "PostgreSQL, MySQL and MariaDB. Remove 'published_by': 'debezium' from "
+            "OUTBOX['ROUTES'], or the events will not be delivered."
         )
     return _LOGS[vendor]

@@ -1,15 +1,19 @@
-"""A claim from start to end, for all databases: which rows it may take, their messages, and what its settle writes.
+"""The SQL that all databases share for claiming messages and recording their outcome.
 
-Order is kept within an aggregate. A *busy* row is pending and has been tried: in flight, backing off,
-or left behind by a relay that died. A fresh row may go when its aggregate has no busy row, a busy row
-only when it is its aggregate's first. A dead row of a topic that blocks makes its aggregate busy too.
+Messages are published in order within each aggregate. A row is *busy* if it is pending and has been
+attempted: it is in flight, is backing off, or was left behind by a relay that died. A row that was
+never attempted can be claimed if its aggregate has no busy row. A busy row can be claimed only if
+it is the first busy row of its aggregate. A dead row also blocks its aggregate if its route is
+configured that way.
 
-An *unroutable* row may wait for its queue for a day, and holds back only its own topic in the aggregate. To
-tell it apart, each busy row has to be read, and not just its index: a claim does so only while the relay
-knows of any (``Limits.unroutable_apart``), and else holds back too much.
+An *unroutable* row may wait a day for its queue to exist, so it blocks only its own topic within
+the aggregate. To recognise unroutable rows, a claim has to read each busy row instead of only the
+index. It does so only while the relay knows that such rows exist (``Limits.unroutable_apart``).
+Otherwise, an unroutable row blocks its whole aggregate.
 
-A row whose attempt does not count, after a crash or an outage, has to stay busy or its successors would overtake
-it. So it keeps that attempt in the column ``attempts``, and its ``last_error`` starts with ``NOT_COUNTED``.
+After a crash or an outage, an attempt does not count. The row has to stay busy, or later rows would
+overtake it. The row therefore keeps that attempt in the column ``attempts``, and its ``last_error``
+starts with ``NOT_COUNTED``.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ from django_outbox.messages import Message
 from django_outbox.routing import TopicSelection, pattern_regex
 from django_outbox.text import shortened
 
-#: A piece of SQL and its parameters, in their order.
+#: A piece of SQL, and its parameters in the order of their placeholders.
 Fragment: TypeAlias = tuple[str, tuple[Any, ...]]
 
 EVERYTHING: Fragment = ("TRUE", ())
@@ -49,46 +53,50 @@ DUE_SINCE = object()
 
 
 def of_kinds(kinds: Iterable[str]) -> str:
-    """The condition of the rows that a relay takes at all."""
+    """Return a SQL condition that matches the rows of the given message kinds."""
     return f"kind IN ({', '.join(map(repr, kinds))})"
 
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """The words in which the databases differ here."""
+    """The pieces of SQL for claiming and settling messages that differ between databases."""
 
     now: str
     matches: str
-    """Whether a topic matches a regular expression, minding case whatever the column's collation."""
+    """A condition that the topic matches a regular expression, always case-sensitively."""
     seconds_until_due: str
-    """The seconds until ``available_at``."""
+    """An expression for the number of seconds until ``available_at``."""
     due: str
-    """The time that lies ``delay`` seconds ahead."""
+    """An expression for the timestamp that is ``delay`` seconds from now."""
     materialized: str = "AS MATERIALIZED"
-    """Makes the database compute a common table expression once."""
+    """The keywords that make the database compute a common table expression only once."""
     hint: str = ""
-    """Makes it look values up in a subquery's result instead of running the subquery for each row."""
+    """An optimizer hint that makes the database run a subquery once instead of once per row."""
     force_index: str = ""
-    """Makes it read through the index ``{}``, whatever its statistics say."""
+    """A clause that forces the database to use the index whose name replaces ``{}``."""
     id_in_list: str = ""
-    """Whether the id is in a JSON list, the only parameter."""
+    """A condition that the id is in a JSON list, which is the condition's only parameter."""
     indexes_busy_aggregates: bool = False
     """Whether the index of busy rows can be searched by aggregate. That needs partial indexes."""
     failed: str = ""
-    """A SELECT of the fields of ``FailedAttempt`` and ``token``. Parameters: the lease token, a JSON list of rows."""
+    """A SELECT that returns the fields of ``FailedAttempt`` and a ``token`` column.
+
+    Its parameters are the lease token and a JSON list of rows.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimRule:
-    """A WITH clause, which may be empty, and the condition that uses it: apart from due times."""
+    """The SQL that selects claimable rows: a WITH clause, which may be empty, and a condition."""
 
     with_busy: Fragment
     condition: Fragment
 
 
-# Served by the index on busy rows, which are few. Its shape matters: as sets that are computed once a
-# claim and looked up by hash, the rule costs the same whatever waits. As a join or as NOT EXISTS the
-# planner may try each waiting row against each busy one: minutes instead of milliseconds.
+# This query uses the index of busy rows, which is usually small. Keep its form: the set is computed
+# once per claim and searched by hash, so its cost does not depend on the backlog. With a join or
+# NOT EXISTS, the planner may compare each pending row with each busy row, which takes minutes
+# instead of milliseconds.
 _BUSY = """
 WITH busy {materialized} (
     SELECT aggregate_type, aggregate_id, min(id) AS head
@@ -103,7 +111,7 @@ _UNROUTABLE = """
     GROUP BY aggregate_type, aggregate_id, topic
 )
 """
-# The same rule from the other side, for people who ask what waits for what.
+# The opposite of the claim's rule: it selects the blocked rows, for statistics and searches.
 _BLOCKED = """
 (status = 'pending' AND {relayed} AND aggregate_id <> '' AND NOT {unordered} AND CASE
     WHEN attempts > 0 THEN id NOT IN (
@@ -117,23 +125,24 @@ _BLOCKED = """
         IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM ({unroutable}) AS held)
 END)
 """
-# Whatever the kind: order is promised within an aggregate, and a relay that does not know a kind cannot tell
-# whether the next event may overtake it. What needs no order has no aggregate.
+# Rows of every kind count here. Order is guaranteed within an aggregate, and a relay that does not
+# know a kind cannot tell whether the next event may overtake it. Messages that need no order have
+# no aggregate.
 _TRIED = """
 SELECT aggregate_type, aggregate_id, {columns} FROM {table} {index}
 WHERE status = 'pending' AND attempts > 0 AND aggregate_id <> '' AND NOT {unordered} {which}
 """
 _DEAD = "FROM {table} WHERE status = 'dead' AND aggregate_id <> '' AND {blocking}"
 _BLOCKING = f"UNION ALL SELECT aggregate_type, aggregate_id, id {_DEAD}"
-# A dead message that blocks holds back all topics: whatever waits in its aggregate, unroutable or not, keeps one
-# order there.
+# A blocking dead message blocks all topics of its aggregate. Unroutable messages of that aggregate
+# are therefore ordered together with the others.
 _APART = "unroutable_since IS NOT NULL"
 _APART_FROM_DEAD = f"""
 {_APART} AND (aggregate_type, aggregate_id)
     NOT IN (SELECT {{hint}} aggregate_type, aggregate_id {_DEAD})
 """
-# The kind comes last, by force of CASE: it is the last column, and where many rows wait for one, reading as
-# far as that in each of them makes a claim on PostgreSQL an eighth slower.
+# The CASE makes the database check the kind last. The kind is a late column of the row, and reading
+# it for each of many blocked rows slows down a claim on PostgreSQL.
 _IN_ORDER = """
 CASE WHEN aggregate_id = '' OR {unordered} OR {is_free} THEN {relayed} ELSE FALSE END
 """
@@ -279,7 +288,10 @@ def blocked(
     blocking: TopicSelection,
     kinds: tuple[str, ...],
 ) -> Fragment:
-    """The pending rows, due or not, that order would hold back now; a condition for a WHERE."""
+    """Return a SQL condition for rows that wait for an earlier row of their aggregate.
+
+    The condition matches whether or not the rows are due.
+    """
     loose, loose_params = selected(unordered, dialect)
     if (loose, loose_params) == EVERYTHING:
         return NOTHING
@@ -305,7 +317,10 @@ def _holding(
     *,
     is_unroutable: bool | None,
 ) -> Fragment:
-    """The rows that may hold others of their aggregate back; None: whether unroutable or not."""
+    """Return a SELECT of the rows that can block other rows of their aggregate.
+
+    ``is_unroutable`` selects only unroutable rows (True), only other rows (False) or both (None).
+    """
     loose, params = selected(unordered, dialect)
     dead, dead_params = selected(blocking, dialect)
     is_blocking = (dead, dead_params) != NOTHING
@@ -330,9 +345,9 @@ def _holding(
 
 
 def selected(selection: TopicSelection, dialect: Dialect) -> Fragment:
-    """A condition that is true for rows whose topic is in the selection.
+    """Return a SQL condition for the rows whose topic is in the selection.
 
-    One of the constants where it is everything or nothing, so that a condition can be left out.
+    Return ``EVERYTHING`` or ``NOTHING`` if possible, so that the caller can omit the condition.
     """
     if selection.is_everything:
         return EVERYTHING
@@ -357,9 +372,10 @@ SUSPECT = f"{NOT_COUNTED}a relay died or lost its lease, so the message is publi
 #: Written before a suspect row is published. If this lease expires too, the attempt counts.
 ALONE = "A relay died or lost its lease, so the message was published alone"
 
-#: What a claim writes besides the lease. A row that still has a lease token was never settled. It becomes suspect,
-#: and ends up with its counted attempts, one uncounted attempt and the new one. These assignments have to precede
-#: that of the token, in this order, because MySQL reads what it has just set.
+#: The assignments that a claim makes in addition to the lease. A row that still has a lease token
+#: was never settled, so it is marked as suspect. Its ``attempts`` then consist of its counted
+#: attempts, one uncounted attempt and the new attempt. These assignments must come in this order
+#: and before that of the token, because MySQL lets later assignments see earlier ones.
 COUNT_ATTEMPT = f"""
 attempts = attempts + CASE
     WHEN lease_token IS NULL THEN 1
@@ -370,13 +386,13 @@ END,
 last_error = CASE WHEN lease_token IS NULL THEN last_error ELSE '{SUSPECT}' END
 """
 
-#: Characters of ``leased_by`` that are kept.
+#: The maximum number of characters that are stored in ``leased_by``.
 LEASED_BY_LENGTH = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """What a claim writes into the rows it takes."""
+    """A relay's time-limited right to publish messages, which a claim writes into their rows."""
 
     token: UUID
     seconds: float
@@ -384,13 +400,14 @@ class Lease:
 
     @classmethod
     def new(cls, duration: timedelta, leased_by: str) -> Lease:
-        """A lease with a token of its own."""
+        """Return a lease with a new random token."""
         return cls(uuid4(), duration.total_seconds(), leased_by[:LEASED_BY_LENGTH])
 
 
-# What a claim reads from the table, and the messages it becomes. On the relay's hot path.
+# The conversion of claimed rows to messages. The relay's throughput depends on this code.
 
-#: The columns that travel with a message, whoever sends it: a relay, Debezium, or a replay to one consumer.
+#: The columns that are sent with a message, whether by a relay, by Debezium or by a replay to one
+#: consumer.
 MESSAGE_COLUMNS = (
     "message_id",
     "payload",
@@ -404,13 +421,17 @@ MESSAGE_COLUMNS = (
     "correlation_id",
     "causation_id",
 )
-#: What a claim returns. JSON columns are asked for as text: the payload travels exactly as stored and is decoded
-#: by nobody on the way. ``unroutable_for`` is no column, but the seconds since ``unroutable_since``.
+#: The columns that a claim returns. JSON columns are read as text, so that the payload is sent
+#: exactly as it is stored, without being decoded. ``unroutable_for`` is computed: it is the number
+#: of seconds since ``unroutable_since``.
 CLAIMED_COLUMNS = ("id", "attempts", "size", "unroutable_for", "last_error", *MESSAGE_COLUMNS)
 
 
 def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
-    """The rows of a claim, sorted by id: RETURNING has no order."""
+    """Convert the rows that a claim returned to ``Claimed`` objects, sorted by id.
+
+    The rows need sorting because RETURNING guarantees no order.
+    """
     source = outbox_settings().source
     claimed = []
     for row in sorted(rows, key=itemgetter(0)):
@@ -435,7 +456,7 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
         # At the first attempt, the last error is from before a requeue or a replay.
         uncounted = int(attempts > 1 and last_error.startswith(NOT_COUNTED))
         attempts -= uncounted
-        # Past the frozen class's __init__, which would take as long as all else here.
+        # Skip the frozen dataclass's __init__, which would double the time of this loop.
         message = object.__new__(Message)
         vars(message).update(
             id=message_id if type(message_id) is UUID else UUID(message_id),
@@ -453,25 +474,27 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             attempt=attempts,
         )
         waited = None
-        if unroutable_for is not None and attempts > 1:  # else a time from before it was requeued
+        if unroutable_for is not None and attempts > 1:  # Else it predates a requeue.
             waited = timedelta(seconds=float(unroutable_for))
         is_suspect = uncounted == 1 and last_error == SUSPECT
         claimed.append(Claimed(row_id, attempts, size, message, waited, uncounted, is_suspect))
     return tuple(claimed)
 
 
-#: Characters of ``last_error`` that are kept.
+#: The maximum number of characters that are stored in ``last_error``.
 LAST_ERROR_LENGTH = 2000
 
-# What a settle writes, by what became of the messages; the lease ends with each.
+# The assignments that a settle makes for each outcome. Every outcome also ends the lease.
 
 PUBLISHED = "status = 'published', published_at = {now}"
 RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
 EXPIRED_REASON = "it expired before it was sent"
 EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"
-#: Beside ``FailedAttempt``, whose fields are columns here. An unroutable message gets its attempt back, but for the
-#: first: by it the row holds its place in its aggregate. A time from before a requeue, which sets attempts to
-#: 0, is written over. In this order: MySQL may read what it has just set.
+#: The assignments for a failed attempt. The fields of ``FailedAttempt`` are available as columns.
+#: The attempts of an unroutable message do not count, except for the first, which keeps the row
+#: busy so that later rows cannot overtake it. An ``unroutable_since`` from before a requeue, which
+#: resets attempts to 0, is overwritten. Keep this order, because MySQL lets later assignments see
+#: earlier ones.
 FAILED = """
 last_error = reason,
 status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
@@ -484,7 +507,7 @@ END,
 attempts = attempts - refund - CASE WHEN is_charged = 0 AND attempts - refund > 1 THEN 1 ELSE 0 END
 """
 
-# The statements of a settle, where an UPDATE can return what it has changed.
+# The settle statements for databases that support UPDATE … RETURNING.
 
 SETTLE = """
 UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
@@ -492,8 +515,8 @@ WHERE {id_in_list} AND lease_token = %s
 RETURNING id
 """
 SETTLE_BY_DELETE = "DELETE FROM {table} WHERE {id_in_list} AND lease_token = %s RETURNING id"
-# The token is a column as well: compared with a constant, PostgreSQL expects one row to have it, and would
-# look through all that failed for each that has.
+# The token is compared with a column. If it were a constant, PostgreSQL would expect only one
+# matching row, and would scan all failed attempts again for each row that matches.
 SETTLE_FAILED = """
 WITH failed AS MATERIALIZED ({failed})
 UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
@@ -504,21 +527,21 @@ RETURNING id
 
 
 class FailedAttempt(NamedTuple):
-    """A message whose attempt failed, as a settle writes it."""
+    """The values that are written to a message's row after a failed attempt to publish it."""
 
     row_id: int
     delay: float | None
-    """Seconds until the next attempt; None: there is none, it is dead."""
+    """The number of seconds until the next attempt, or None if the message is dead."""
     reason: str
     is_charged: int
-    """1; or 0 where the message is unroutable, which costs it no attempt."""
+    """1 if the attempt counts, or 0 if it does not because the message is unroutable."""
     refund: int = 0
-    """How much to subtract from ``attempts`` besides."""
+    """An additional number to subtract from ``attempts``."""
 
 
 @dataclass(slots=True)
 class Settled:
-    """The rows of one settle, by the statement that writes them."""
+    """The messages of a batch, grouped by the outcome of publishing them."""
 
     published: list[int] = field(default_factory=list)
     released: list[int] = field(default_factory=list)
@@ -527,7 +550,10 @@ class Settled:
 
     @classmethod
     def of(cls, settlements: Mapping[int, Settlement]) -> Settled:
-        """Sort them, in row-id order: rows are locked in one order by everybody."""
+        """Group the settlements by outcome, and sort each group by row id.
+
+        Sorting makes all transactions lock rows in the same order, which avoids deadlocks.
+        """
         settled = cls()
         for row_id, settlement in sorted(settlements.items(), key=itemgetter(0)):
             match settlement:
@@ -552,6 +578,9 @@ class Settled:
 
 
 def _storable(reason: str) -> str:
-    """The reason as a text column takes it: bounded, without NUL and lone surrogates."""
+    """Shorten the error text, and replace the NUL characters and lone surrogates in it.
+
+    A text column cannot store those characters.
+    """
     text = shortened(reason, LAST_ERROR_LENGTH).replace("\x00", "\ufffd")
     return text.encode("utf-8", "replace").decode("utf-8")

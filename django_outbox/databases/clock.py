@@ -1,6 +1,7 @@
-"""The database's clock, which decides everywhere what is due, leased or old.
+"""Read the database's clock, and convert timestamps to and from their database form.
 
-Named by migrations, so the path is fixed.
+Due times, leases and retention all use the database's clock. Migrations import this module, so do
+not move it.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 class DatabaseNow(Now):
-    """Now, in the terms in which Django stores times.
+    """The database's current time, in the time zone in which Django stores timestamps.
 
-    ``Now()`` gives the session's wall clock on MySQL and MariaDB, while Django stores UTC there: on a
-    server that is not set to UTC the two are hours apart.
+    On MySQL and MariaDB, Django's ``Now()`` returns the session's local time, although Django
+    stores UTC. The two differ if the server's time zone is not UTC.
     """
 
     def as_mysql(
@@ -35,12 +36,12 @@ class DatabaseNow(Now):
 
 
 def sql_of_now(connection: BaseDatabaseWrapper) -> tuple[str, Any]:
-    """``DatabaseNow`` for raw SQL, with its parameters."""
+    """Return the SQL and the parameters of ``DatabaseNow``, for use in raw SQL."""
     return compat.expression_of(DatabaseNow(), connection)
 
 
 def read_clock(alias: str) -> datetime:
-    """What time it is for the database of this alias, in UTC."""
+    """Return the current time of this database's clock, in UTC."""
     connection: Any = connections[alias]
     if connection.vendor == "mongodb":
         # A command is sent to the primary, whatever the connection's read preference is.
@@ -52,17 +53,18 @@ def read_clock(alias: str) -> datetime:
 
 
 def as_stored(value: datetime, connection: BaseDatabaseWrapper) -> datetime:
-    """An aware time as a parameter of raw SQL."""
+    """Convert an aware datetime to the form that a parameter of raw SQL needs."""
     if connection.features.supports_timezones:
         return value
     return value.astimezone(UTC).replace(tzinfo=None)
 
 
 def as_aware(value: datetime | str | int) -> datetime:
-    """A time that came out of raw SQL, in UTC.
+    """Convert a timestamp that raw SQL returned to an aware datetime in UTC.
 
-    PostgreSQL is asked for microseconds since 1970 or for text with an offset, because its drivers
-    read a timestamp in Python; MySQL gives a naive time, SQLite a text without an offset.
+    Queries on PostgreSQL return microseconds since 1970 or text with an offset, because its drivers
+    are slow at parsing timestamps. MySQL returns a naive datetime, and SQLite returns text without
+    an offset.
     """
     if isinstance(value, int):
         return EPOCH + _MICROSECOND * value
@@ -72,30 +74,35 @@ def as_aware(value: datetime | str | int) -> datetime:
 
 
 def as_moment(value: datetime | str, connection: BaseDatabaseWrapper) -> datetime:
-    """A time that came out of raw SQL through Django's cursor, in UTC, whatever ``USE_TZ`` says."""
+    """Convert a timestamp from Django's cursor to an aware UTC datetime, whatever ``USE_TZ`` is."""
     if connection.features.supports_timezones and isinstance(value, datetime):
-        # With USE_TZ off the driver hands out the project's wall clock.
+        # If USE_TZ is off, the driver returns the time in the project's time zone.
         value = timezone.make_aware(value) if timezone.is_naive(value) else value
     return as_aware(value)
 
 
 def as_utc(value: datetime) -> datetime:
-    """A time that Django has loaded, in UTC. With ``USE_TZ`` off it is in the project's time zone."""
+    """Convert a datetime that Django has loaded to UTC.
+
+    A naive datetime, which Django loads if ``USE_TZ`` is off, is in the project's time zone.
+    """
     return (timezone.make_aware(value) if timezone.is_naive(value) else value).astimezone(UTC)
 
 
 def as_parameter(value: datetime, connection: BaseDatabaseWrapper) -> datetime:
-    """A time that people gave, as a filter of a queryset takes it, whatever ``USE_TZ`` says."""
+    """Convert a datetime to the form that a queryset filter needs, whatever ``USE_TZ`` is."""
     moment = as_utc(value)
-    # Aware also with USE_TZ off, where the database can: a naive one would be wrong for an hour in autumn.
+    # Keep the value aware even if USE_TZ is off, if the database allows it. A naive value is
+    # ambiguous for one hour when daylight saving time ends.
     return moment if settings.USE_TZ else as_stored(moment, connection)
 
 
 def as_model_value(value: datetime | str) -> datetime:
-    """A time that came out of raw SQL, as Django would load it into a field."""
+    """Convert a timestamp that raw SQL returned to the value that a model field would have."""
     if isinstance(value, str):
         value = datetime.fromisoformat(value)
     if settings.USE_TZ:
         return as_aware(value)
-    # With USE_TZ off PostgreSQL hands out the project's wall clock, the others what is stored.
+    # If USE_TZ is off, Django loads the project's local time from PostgreSQL, and the stored value
+    # from other databases.
     return value if value.tzinfo is None else timezone.make_naive(value)

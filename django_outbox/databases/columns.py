@@ -1,4 +1,7 @@
-"""Columns that take the form each database needs. Named by migrations, so the path is fixed."""
+"""Model fields that adapt their column to each database.
+
+Migrations import this module, so do not move it.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,15 @@ if TYPE_CHECKING:
     _CharField = CharField[str, str]
     _TextField = TextField[str, str]
 else:
-    _CharField, _TextField = CharField, TextField  # generic in the type stubs only
+    _CharField, _TextField = CharField, TextField  # They are generic only in the type stubs.
 
 
 class ExactCharField(_CharField):
-    """Text that names something: two names are one only where they are the same byte for byte.
+    """A ``CharField`` whose values are equal only if they are identical byte for byte.
 
-    Most collations of MySQL and MariaDB hold "ab", "AB", "áb" and "ab " to be equal, so two aggregates
-    would share one row. The collation is binary there, without padding; elsewhere nothing changes.
+    Most collations of MySQL and MariaDB treat "ab", "AB", "áb" and "ab " as equal, so two different
+    aggregates would be confused. On those databases, this field uses a binary collation without
+    padding. On other databases, it is an ordinary ``CharField``.
     """
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
@@ -34,7 +38,7 @@ class ExactCharField(_CharField):
 
 
 class UnicodeTextField(_TextField):
-    """Text that holds every character, also in a database of MySQL whose own character set lacks some."""
+    """A ``TextField`` that stores every Unicode character, whatever MySQL's default charset is."""
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
         parameters: dict[str, Any] = dict(super().db_parameters(connection))
@@ -44,9 +48,10 @@ class UnicodeTextField(_TextField):
 
 
 class ExactJSONField(JSONField):
-    """JSON that is published as it was written. To migrations it is Django's own field.
+    """A ``JSONField`` whose value is published as it was written.
 
-    A document of MongoDB holds neither every number nor every depth that JSON does, so there it is text.
+    MongoDB documents cannot hold every number or nesting depth that JSON allows, so on MongoDB the
+    value is stored as text. Migrations see this field as Django's own ``JSONField``.
     """
 
     def get_db_prep_value(

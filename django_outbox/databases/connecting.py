@@ -1,4 +1,4 @@
-"""Connections of processes and threads that serve no request: kept usable, used briefly, or made anew."""
+"""Helpers that manage database connections outside Django's request cycle."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ View = TypeVar("View", bound=Callable[..., Any])
 
 @contextmanager
 def temporary_connection(alias: str) -> Iterator[None]:
-    """Use this thread's connection briefly and leave it as it was, open or closed.
+    """Use this thread's connection in a block, and close it afterwards if it was closed before.
 
-    A thread that answers one request only would leave an open one behind. In a transaction of the caller an
-    error ends a savepoint and not the transaction.
+    Otherwise, a thread that serves only one request would leave an open connection behind. Inside a
+    transaction, the block runs in a savepoint, so that an error does not break the transaction.
     """
     connection = connections[alias]
     if compat.in_atomic_block(connection):
@@ -36,14 +36,14 @@ def temporary_connection(alias: str) -> Iterator[None]:
 
 
 def outside_transactions(view: View) -> View:
-    """Have Django open no transaction around the view, whatever database has ``ATOMIC_REQUESTS``."""
+    """Exempt the view from ``ATOMIC_REQUESTS`` on every database."""
     for alias in connections:
         view = transaction.non_atomic_requests(alias)(view)
     return view
 
 
-#: Options of libpq: a statement to a server whose machine is gone fails after 10 s, not after a quarter of an
-#: hour, in which a relay would stand still.
+#: With these libpq options, a statement fails after 10 seconds if the server's machine stops
+#: responding. Without them, a relay would hang for about 15 minutes.
 _NOTICE_LOST_SERVER = {
     "connect_timeout": 10,
     "keepalives_idle": 10,
@@ -54,10 +54,10 @@ _NOTICE_LOST_SERVER = {
 
 
 def own_connection(alias: str) -> BaseDatabaseWrapper:
-    """A new connection to this database, in autocommit, that its owner closes.
+    """Return a new connection to this database in autocommit mode. The caller must close it.
 
-    It comes from no pool (Django's option ``pool``) and goes back to none: what was set on it, what it
-    listens to and the locks it holds end with it.
+    The connection bypasses Django's connection pool, so its settings, LISTEN channels and locks end
+    when it is closed.
     """
     connection = connections.create_connection(alias)
     settings = connection.settings_dict
@@ -67,9 +67,11 @@ def own_connection(alias: str) -> BaseDatabaseWrapper:
 
 
 def notice_lost_server(connection: BaseDatabaseWrapper) -> None:
-    """Have a connection to PostgreSQL notice that the server's machine is gone.
+    """Set timeouts on a PostgreSQL connection, so that it detects an unreachable server.
 
-    What ``OPTIONS`` say goes before. One that is open is made anew: a loop keeps what it begins with.
+    Values in ``OPTIONS`` take precedence. Outside a transaction, an open connection is closed,
+    because the timeouts apply only to new connections and a long-running loop would keep the old
+    one.
     """
     if not compat.in_atomic_block(connection):
         connection.close()
@@ -79,10 +81,11 @@ def notice_lost_server(connection: BaseDatabaseWrapper) -> None:
 
 
 def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
-    """Whether a session of PostgreSQL belongs to this connection, so that state may be kept in it.
+    """Return whether the connection goes directly to PostgreSQL, without a connection pooler.
 
-    A pooler hands the session to others between two transactions, with all that was set, locked or
-    prepared in it. It tells the driver a number of its own in place of the server process's.
+    Only a direct connection can keep session state. A pooler gives the session to other clients
+    between transactions, with all its settings, locks and prepared statements. A pooler is detected
+    because it reports a different process id to the driver than the server does.
     """
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
@@ -91,10 +94,10 @@ def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
 
 
 def refresh(connection: BaseDatabaseWrapper) -> None:
-    """Close the connection if it broke or is too old: for loops, between two turns.
+    """Close the connection if it is broken or too old. Call this between iterations of a loop.
 
-    ``CONN_MAX_AGE = 0`` closes a connection at the end of a request. A loop has none: it keeps its
-    connection, rather than making a new one at every poll. Nothing happens inside a transaction.
+    ``CONN_MAX_AGE = 0`` normally closes a connection after each request. It is ignored here, so
+    that a loop does not reconnect for every poll. Inside a transaction, this function does nothing.
     """
     if compat.in_atomic_block(connection):
         return
@@ -104,6 +107,6 @@ def refresh(connection: BaseDatabaseWrapper) -> None:
 
 
 def refresh_all() -> None:
-    """``refresh`` every connection that this thread has."""
+    """Close each of this thread's database connections that is broken or too old."""
     for connection in connections.all(initialized_only=True):
         refresh(connection)

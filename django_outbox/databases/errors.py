@@ -1,8 +1,8 @@
-"""Which errors of a database may be retried, and which mean that the connection is gone. Said once.
+"""Classify database errors, for example as retryable or as a lost connection.
 
-Django wraps the driver's error and keeps it as the cause. PostgreSQL's drivers carry an SQLSTATE (the
-appendix "PostgreSQL Error Codes"), MySQL's the server's number as first argument, SQLite's a text, and
-MongoDB's has labels.
+Django wraps the driver's error and keeps it as ``__cause__``. PostgreSQL's drivers identify an
+error by its SQLSTATE (see the appendix "PostgreSQL Error Codes"), MySQL's by a number in the first
+argument, SQLite's by its text, and MongoDB's by codes and labels.
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ _RETRYABLE_STATES = frozenset({"40001", "40P01", "55P03"})
 #: Deadlock, lock wait time-out, record changed since it was read (MariaDB, innodb_snapshot_isolation).
 _RETRYABLE_NUMBERS = frozenset({1213, 1205, 1020})
 
-#: Class 08 is added below: connection exceptions. The others: shut down, crashed, not yet started,
-#: session time-outs, too many connections, and a server that has become a standby.
+#: The server has shut down, crashed, not yet started or become a standby, the session timed out, or
+#: there are too many connections. ``is_disconnect`` adds class 08 (connection exceptions).
 _GONE_STATES = frozenset({"57P01", "57P02", "57P03", "57P05", "25P03", "25P04", "53300", "25006"})
 #: Too many connections, shutdown, cannot connect, gone away, lost, killed, idle too long, read-only.
 _GONE_NUMBERS = frozenset(
     {0, 1040, 1053, 1129, 1203, 1290, 1792, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031}
 )
-#: The server gives a statement up: a time-out of its own (or somebody who cancels it), and class 53,
-#: which is added below: no room on the disk, no memory, no connection left.
+#: The statement timed out or was cancelled. ``_is_overload`` adds class 53 (the server has run out
+#: of disk space, memory or connections).
 _OVERLOADED_STATES = frozenset({"57014"})
-#: No room, no memory, temporary space; time-outs of statements (MySQL, MariaDB); a cancelled statement.
+#: The server is out of disk space, memory or temporary space, or a statement timed out or was
+#: cancelled.
 _OVERLOADED_NUMBERS = frozenset({1021, 1037, 1038, 1041, 1114, 3024, 1969, 1317})
 
 #: MongoDB: a member is unreachable, shutting down or no longer the primary, or too few members confirmed a write.
@@ -45,7 +46,7 @@ _UNKNOWN_TEXTS = ("no such table", "no such column", "has no column named")
 
 
 def is_retryable(error: BaseException) -> bool:
-    """Whether the whole transaction, run again, may succeed: the database took it back."""
+    """Return whether the error is a conflict, so that retrying the transaction may succeed."""
     if not isinstance(error, DatabaseError):
         return False
     state, number, text = _identity(error)
@@ -58,7 +59,7 @@ def is_retryable(error: BaseException) -> bool:
 
 
 def is_disconnect(error: BaseException) -> bool:
-    """Whether the database went away: close the connection, wait, and start over."""
+    """Return whether the database is unreachable, so that the caller should wait and reconnect."""
     if isinstance(error, InterfaceError):
         return True
     if not isinstance(error, DatabaseError):
@@ -69,23 +70,24 @@ def is_disconnect(error: BaseException) -> bool:
     if number is not None:
         return number in _GONE_NUMBERS
     if any(each.__name__ == "ConnectionFailure" for each in type(error.__cause__).__mro__):
-        return True  # pymongo: no server that takes writes could be reached
+        return True  # pymongo could not reach a server that accepts writes.
     if is_unknown_commit(error) or _mongodb_code(error.__cause__) in _MONGODB_GONE_CODES:
         return True
-    # libpq reports a connection that broke, or could not be made, without any state; so does a pool that
-    # has none to give.
+    # There is no SQLSTATE if libpq loses a connection or cannot connect, or if a pool has no free
+    # connection.
     return isinstance(error, OperationalError) and _is_of_postgresql(error)
 
 
-#: What psycopg and psycopg2 say of a cursor that is used after its end: the program's mistake, each time.
+#: The messages of psycopg and psycopg2 for the use of a closed cursor. That is a programming error,
+#: not a lost connection.
 _CLOSED_CURSOR = frozenset({"the cursor is closed", "cursor already closed"})
 
 
 def lost_connection(error: BaseException) -> bool:
-    """Whether the error came of a database that went away, however it was wrapped since.
+    """Return whether the error was caused by a lost database connection, even indirectly.
 
-    What is raised while such an error is handled counts as well, and so does what Django says of a
-    transaction that it broke.
+    This includes errors that were raised while a connection error was being handled, and Django's
+    error about a transaction that the lost connection broke.
     """
     return any(is_disconnect(each) and str(each) not in _CLOSED_CURSOR for each in _chain(error))
 
@@ -104,17 +106,17 @@ def is_unknown_commit(error: BaseException) -> bool:
 
 
 def is_locked_file(error: BaseException) -> bool:
-    """Whether somebody else kept SQLite's one write lock for longer than the connection's ``timeout``."""
+    """Return whether SQLite stayed locked for longer than the connection's ``timeout``."""
     return isinstance(error, DatabaseError) and "database is locked" in _identity(error)[2]
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether the same work may succeed later: the database is away, too busy, or others hold a lock."""
+    """Return whether the error is temporary: the database is down, overloaded or locked."""
     return is_disconnect(error) or is_retryable(error) or _is_overload(error)
 
 
 def is_unmigrated(error: BaseException) -> bool:
-    """Whether a table or a column is missing: migrations have not run on this database, or not all."""
+    """Return whether a table or column is missing, which means that migrations have not run."""
     if not isinstance(error, DatabaseError):
         return False
     state, number, text = _identity(error)
@@ -135,12 +137,12 @@ def _is_overload(error: BaseException) -> bool:
 
 
 def is_serialization_failure(error: BaseException) -> bool:
-    """Whether PostgreSQL met a row that was committed after the transaction's snapshot."""
+    """Return whether the error is a PostgreSQL serialization failure (SQLSTATE 40001)."""
     return isinstance(error, DatabaseError) and _identity(error)[0] == "40001"
 
 
 def is_lock_timeout(error: BaseException) -> bool:
-    """Whether a lock was waited for in vain: for ``lock_timeout``, or ``innodb_lock_wait_timeout``."""
+    """Return whether a statement timed out while it was waiting for a lock."""
     if not isinstance(error, DatabaseError):
         return False
     state, number, _text = _identity(error)
@@ -148,32 +150,36 @@ def is_lock_timeout(error: BaseException) -> bool:
 
 
 def is_void_plan(error: BaseException) -> bool:
-    """Whether a session of PostgreSQL does not know a prepared statement, or knows one that it should not.
+    """Return whether PostgreSQL rejected a prepared statement.
 
-    Or the table has changed since (0A000, "cached plan must not change result type").
+    This happens if the statement does not exist or already exists in the session, or if its table
+    has changed (0A000, "cached plan must not change result type").
     """
     return isinstance(error, DatabaseError) and _identity(error)[0] in {"26000", "42P05", "0A000"}
 
 
 def is_denied(error: BaseException) -> bool:
-    """Whether a role of PostgreSQL lacks a right. Elsewhere that is an ``OperationalError``."""
+    """Return whether the PostgreSQL role lacks a privilege.
+
+    Other databases raise an ``OperationalError`` in this situation.
+    """
     return isinstance(error, DatabaseError) and _identity(error)[0] == "42501"
 
 
 def is_duplicate_key(error: BaseException) -> bool:
-    """Whether MySQL or MariaDB refused a row because a unique key has its value already."""
+    """Return whether MySQL or MariaDB rejected a row because it violates a unique key."""
     return isinstance(error, DatabaseError) and _identity(error)[1] == 1062
 
 
 def is_unknown_savepoint(error: BaseException) -> bool:
-    """Whether MySQL or MariaDB does not know a savepoint: its transaction is over."""
+    """Return whether a savepoint is missing on MySQL or MariaDB because its transaction ended."""
     return isinstance(error, DatabaseError) and _identity(error)[1] == 1305
 
 
 def _identity(error: DatabaseError) -> tuple[str, int | None, str]:
-    """PostgreSQL's SQLSTATE, or MySQL's error number, and the text, as far as the driver gives them.
+    """Return the error's PostgreSQL SQLSTATE, MySQL error number and text, if it has them.
 
-    Some drivers of MySQL know an SQLSTATE as well, which says less than the number.
+    Some MySQL drivers also give an SQLSTATE. It is ignored, because the number is more specific.
     """
     cause = error.__cause__ or error
     number = cause.args[0] if cause.args and isinstance(cause.args[0], int) else None
@@ -203,7 +209,7 @@ def _mongodb_code(error: BaseException | None) -> int | None:
 
 
 def _has_label(error: DatabaseError, label: str) -> bool:
-    """Whether pymongo says this of the error, or the server did."""
+    """Return whether pymongo or the MongoDB server has attached this label to the error."""
     causes: tuple[Any, ...] = (error, error.__cause__)
     return any(each.has_error_label(label) for each in causes if hasattr(each, "has_error_label"))
 

@@ -1,7 +1,7 @@
-"""An index that takes the best form each database has.
+"""An index that is partial on the databases that support partial indexes.
 
-Named by migrations, so the path is fixed. A plain ``Index(condition=…)`` would not exist at all on
-MySQL and MariaDB, and would warn there at every check.
+An ordinary ``Index(condition=…)`` would not be created on MySQL and MariaDB, and would cause a
+system check warning there. Migrations import this module, so do not move it.
 """
 
 from __future__ import annotations
@@ -14,14 +14,16 @@ from django.db.models import Index, Model, Q
 
 from django_outbox.databases import compat
 
-# The statement of MySQL and MariaDB that does nothing: Django executes one for every index.
+# A statement that does nothing on MySQL and MariaDB. Django needs a statement for every index.
 _NOTHING = "DO 0"
 
 
 class VendorIndex(Index):
-    """Partial over ``fields`` where the database has partial indexes, else plain over ``mysql_fields``.
+    """A partial index, with a full index as the fallback for databases without partial indexes.
 
-    Without ``mysql_fields`` there is no index on those that have no partial ones.
+    :param where: The condition of the partial index, which covers ``fields``.
+    :param mysql_fields: The fields of the fallback index. If this is empty, no fallback index is
+        created.
     """
 
     def __init__(

@@ -1,12 +1,13 @@
-"""Sleeping until rows are written, with PostgreSQL's LISTEN and NOTIFY, and waking only who sleeps.
+"""Wake a sleeping relay when messages are enqueued, with PostgreSQL's LISTEN and NOTIFY.
 
-NOTIFY takes a lock of the whole server at each commit, which would slow down every producer. So a
-relay announces its sleep by an exclusive advisory lock, and producers, through the trigger on the
-table, try for a shared one: they get it while all relays are busy, keep it to the end of their
-transaction, and notify only when they do not get it.
+NOTIFY takes a server-wide lock at commit, which would slow down every producer. Producers therefore
+notify only while a relay is sleeping. A relay announces that it sleeps by taking an exclusive
+advisory lock. A trigger on the outbox table makes each producer try to take the same lock in shared
+mode. If the producer gets the lock, no relay is sleeping, and the producer keeps the lock until its
+transaction ends. If it does not get the lock, it sends a notification.
 
-No wake-up is lost. The sleeper has its lock only after every transaction that wrote without notifying
-has ended; then it looks for their rows once more. Whoever writes later notifies.
+No wake-up can be lost. The relay gets its lock only after every transaction that wrote without
+notifying has ended, and it then checks for new rows once more. Every later transaction notifies.
 """
 
 from __future__ import annotations
@@ -31,18 +32,19 @@ from django_outbox.databases.round_trip import run_together
 
 logger = logging.getLogger("django_outbox.databases.listening")
 
-#: "ob", the upper two bytes of the advisory locks that belong to an outbox's table.
+#: The upper two bytes ("ob" in ASCII) of the keys of the outbox's advisory locks.
 _LOCK_SPACE = 0x6F62 << 48
 CLAIM_LOCK, SLEEP_LOCK = 1, 2
 
-#: Milliseconds for which the announcement may wait for open transactions of producers.
+#: How many milliseconds a relay waits for producers' open transactions before it sleeps.
 ANNOUNCE_TIMEOUT = 100
-#: Seconds after which a connection that the server refused is asked for again.
+#: How many seconds to wait before reconnecting if the server refused the connection.
 REFUSED_INTERVAL = 30.0
 
-# Waits for the lock until this message's transaction ends, in which the session then gets it for itself.
-# The time-out is caught in the server: it would write each error that reaches the client into its log, at
-# every poll of every relay but the one that sleeps announced.
+# The first statement waits for a transaction-level lock, and the second then takes the same lock
+# for the session. The timeout is caught on the server, because the server logs every error that
+# reaches the client. That would happen at every poll of every relay except the one that has the
+# lock.
 _ANNOUNCE = (
     """
 DO $$ BEGIN
@@ -56,23 +58,24 @@ END $$
 
 
 def lock_key(oid: str, number: int) -> str:
-    """SQL of an advisory lock's key that belongs to the table with that OID (an SQL expression).
+    """Return SQL for the key of an advisory lock that belongs to one table.
 
-    A trigger made by a migration holds it too: it may only change together with that.
+    ``oid`` is a SQL expression for the table's OID. A trigger that a migration has created contains
+    the same key, so changing the key needs a new migration.
     """
     return f"({_LOCK_SPACE} + ({oid}::bigint << 8) + {number})"
 
 
 def channel_of(oid: str) -> str:
-    """SQL of the name of the channel on which new rows of that table are announced."""
+    """Return SQL for the name of the NOTIFY channel that announces new rows of this table."""
     return f"'django_outbox_' || {oid}"
 
 
 class PostgreSQLListener(WorkListener):
-    """Listens on a connection of its own, in autocommit. Where it has none, the relay polls.
+    """Listen for new messages on a separate PostgreSQL connection in autocommit mode.
 
-    For good, where the role may not listen, or a pooler stands between relay and server: what is kept in
-    the session would be others'.
+    While there is no connection, the relay polls. It polls permanently if the database role may not
+    listen, or if there is a connection pooler, which would share the session with other clients.
     """
 
     def __init__(self, alias: str, table: str) -> None:
@@ -84,7 +87,7 @@ class PostgreSQLListener(WorkListener):
         self._announced = False
         self._heard = False
         self._next_attempt = 0.0
-        """Monotonic seconds before which no connection is asked for; infinite: never again."""
+        """The monotonic time of the next attempt to connect. Infinity means never."""
         self._is_refused = False
 
     def prepare(self) -> bool:
@@ -97,10 +100,10 @@ class PostgreSQLListener(WorkListener):
             if connection is None:
                 return False
             if self._announced:
-                # Or a firewall forgets a connection on which nothing is said, and nobody hears of it.
+                # Send a query, because a firewall may silently drop an idle connection.
                 with connection.cursor() as cursor:
                     cursor.execute("SELECT 1")
-            self._heard = False  # the caller looks for the rows of which it was told
+            self._heard = False  # The caller is about to look for the announced rows.
             self._announced = self._announced or self._lock(connection)
         except (DatabaseError, InterfaceError) as error:
             self._lose(error)
@@ -122,14 +125,14 @@ class PostgreSQLListener(WorkListener):
             self._connection = None
 
     def _find_table(self) -> None:
-        # Where each tenant has a schema, only the connection of the thread knows which one it is about.
+        # If each tenant has its own schema, only the thread's connection knows the current schema.
         with connections[self._alias].cursor() as cursor:
             cursor.execute("SELECT %s::regclass::oid", [self._table])
             (self._oid,) = cursor.fetchone()
         self._key = lock_key(str(self._oid), SLEEP_LOCK)
 
     def _connect(self) -> BaseDatabaseWrapper | None:
-        """A connection that listens; None where a pooler stands between."""
+        """Open a connection that listens for new messages, or return None if there is a pooler."""
         connection = own_connection(self._alias)
         notice_lost_server(connection)
         try:
@@ -153,7 +156,10 @@ class PostgreSQLListener(WorkListener):
         return connection
 
     def _lock(self, connection: BaseDatabaseWrapper) -> bool:
-        """Wait for those who write without notifying, but not for long: they may be slow."""
+        """Try to take the lock that tells producers to notify, and return whether that succeeded.
+
+        The wait for producers' open transactions is short, because they may take a long time.
+        """
         with connection.cursor() as cursor:
             [(mine,)] = run_together(cursor, [each.format(key=self._key) for each in _ANNOUNCE], ())
         return bool(mine)
@@ -172,7 +178,7 @@ class PostgreSQLListener(WorkListener):
         return self._heard
 
     def _readable(self, seconds: float, wake_fd: int | None) -> set[int]:
-        """Which descriptors have something to read, after at most that long."""
+        """Wait up to ``seconds``, and return the file descriptors that have become readable."""
         with selectors.DefaultSelector() as selector:
             if wake_fd is not None:
                 selector.register(wake_fd, selectors.EVENT_READ)
@@ -192,22 +198,23 @@ class PostgreSQLListener(WorkListener):
     def _warn_of_pooler(self) -> None:
         self._next_attempt = inf
         logger.warning(
-            "A pooler stands between the relay and the database %r, behind which nothing can be listened"
-            " to: polling. Lead the relay's alias straight to the server, or set OUTBOX['WAKEUP'] to"
-            " 'poll'.",
+            "The relay connects to the database %r through a connection pooler, where "
+            "LISTEN does not work, so it polls instead. Connect the relay directly to the "
+            "server, or set OUTBOX['WAKEUP'] to 'poll'.",
             self._alias,
             extra={"event": "listening_pooled", "database": self._alias},
         )
 
     def _on_notify(self, _notify: Any) -> None:
-        # For those that arrive together with the answer to a statement.
+        # psycopg calls this for notifications that arrive together with the result of a statement.
         self._heard = True
 
     def _lose(self, error: Exception) -> None:
         reason = type(error.__cause__ or error).__name__
         if self._connection is not None and is_transient(error):
             logger.warning(
-                "Lost the connection that listens for new messages (%s); polling meanwhile.",
+                "Lost the connection that listens for new messages (%s). The relay polls "
+                "until it has reconnected.",
                 reason,
                 extra={"event": "listening_lost", "database": self._alias},
             )
@@ -215,8 +222,9 @@ class PostgreSQLListener(WorkListener):
             self._next_attempt = time.monotonic() + REFUSED_INTERVAL if is_transient(error) else inf
             if not self._is_refused:
                 logger.warning(
-                    "The database %r does not let the relay listen for new messages (%s): polling. It"
-                    " takes one more connection for each relay. OUTBOX['WAKEUP'] = 'poll' does without.",
+                    "The relay cannot listen for new messages on the database %r (%s), so "
+                    "it polls instead. Listening needs one extra connection per relay. To "
+                    "turn it off, set OUTBOX['WAKEUP'] to 'poll'.",
                     self._alias,
                     reason,
                     extra={"event": "listening_refused", "database": self._alias},

@@ -1,6 +1,6 @@
-"""Migration operations for what Django's own cannot say. Each is for PostgreSQL.
+"""Migration operations for PostgreSQL features that Django's own operations do not cover.
 
-Named by migrations, so the path is fixed.
+Migrations import this module, so do not move it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,12 @@ from django_outbox.databases.listening import SLEEP_LOCK, channel_of, lock_key
 
 
 class OnPostgreSQL(Operation):
-    """Runs SQL for one model's table on PostgreSQL, and changes no state of Django's."""
+    """The base class of operations that run SQL for one table, only on PostgreSQL.
+
+    These operations do not change Django's model state.
+
+    :param model_name: The name of the model whose table is changed.
+    """
 
     reversible = True
     reduces_to_sql = True
@@ -31,14 +36,14 @@ class OnPostgreSQL(Operation):
 
     @abstractmethod
     def forwards(self, table: str) -> list[str]:
-        """The statements that apply it; ``table`` is quoted."""
+        """Return the statements that apply the operation. ``table`` is already quoted."""
 
     @abstractmethod
     def backwards(self, table: str) -> list[str]:
-        """The statements that take it back."""
+        """Return the statements that reverse the operation. ``table`` is already quoted."""
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
-        """Nothing: models look the same."""
+        """Do nothing, because the operation does not change any model."""
 
     def database_forwards(
         self,
@@ -72,7 +77,11 @@ class OnPostgreSQL(Operation):
 
 
 class SetStorageParameters(OnPostgreSQL):
-    """Set storage parameters of a table, such as when autovacuum visits it."""
+    """Set storage parameters of a PostgreSQL table, such as its autovacuum thresholds.
+
+    :param model_name: The name of the model whose table is changed.
+    :param parameters: The names and values of the storage parameters.
+    """
 
     def __init__(self, model_name: str, parameters: Mapping[str, int | float]) -> None:
         super().__init__(model_name)
@@ -109,10 +118,10 @@ EXECUTE FUNCTION {function}()
 
 
 class WakeSleepingRelays(OnPostgreSQL):
-    """A trigger that notifies a relay about new rows, but only while one sleeps (listening.py).
+    """Create a trigger that notifies a sleeping relay about new rows (see listening.py).
 
-    It is the condition that costs something, once a statement: an attempt at a lock in memory. The
-    function behind it runs only while a relay sleeps.
+    The trigger's condition tries to take an in-memory lock once per INSERT statement. The trigger's
+    function runs only while a relay is sleeping.
     """
 
     def forwards(self, table: str) -> list[str]:
@@ -136,9 +145,10 @@ class WakeSleepingRelays(OnPostgreSQL):
 
 
 class AddIndexBesideWriters(AddIndex):
-    """``AddIndex`` for which producers need not wait, in a migration that is not atomic.
+    """Add an index without blocking writes to the table. Use it in a non-atomic migration.
 
-    MySQL and MariaDB build every index so. PostgreSQL cannot for a partitioned table, nor in a transaction.
+    MySQL and MariaDB build every index this way. On PostgreSQL, writes are still blocked if the
+    table is partitioned or the migration runs in a transaction.
     """
 
     def database_forwards(
@@ -163,7 +173,7 @@ class AddIndexBesideWriters(AddIndex):
         if not compat.collects_sql(schema_editor):
             with connection.cursor() as cursor:
                 known = connection.introspection.get_constraints(cursor, model._meta.db_table)
-            if self.index.name in known:  # of a run that was interrupted, and may be invalid
+            if self.index.name in known:  # An interrupted run left it, so it may be invalid.
                 schema_editor.remove_index(model, self.index, **how)
         schema_editor.add_index(model, self.index, **how)
 
@@ -173,5 +183,5 @@ def _model(apps: Apps, app_label: str, name: str) -> type[Any]:
 
 
 def _quoted(table: str, suffix: str) -> str:
-    """The quoted name of the table's own thing: ``"table_suffix"``."""
+    """Return the quoted name of an object that belongs to the table: ``"table_suffix"``."""
     return f'{table[:-1]}{suffix}"' if table else f'"{suffix}"'

@@ -1,7 +1,9 @@
-"""MySQL and MariaDB: read without locks, take by primary key, settle by primary key.
+"""The outbox's database operations on MySQL and MariaDB.
 
-Without UPDATE … RETURNING a claim is several statements; GET_LOCK lets one relay after the other do
-them, before its transaction begins, so that its snapshot holds what the one before has committed.
+These databases have no UPDATE … RETURNING, so a claim needs several statements. It reads the
+candidates without locking them, and then locks and updates them by primary key. GET_LOCK lets only
+one relay claim at a time. The lock is taken before the transaction begins, so that the transaction
+sees what the previous claim committed.
 """
 
 from __future__ import annotations
@@ -51,18 +53,18 @@ from django_outbox.routing import Kind
 if TYPE_CHECKING:
     from django.db.backends.mysql.base import DatabaseWrapper
 
-# MySQL and MariaDB: what producers and the inbox write, in the caller's transaction.
+# The statements that producers and the inbox run in the caller's transaction.
 
-#: What Django stores; NOW() would be the session's wall clock.
+#: The current time in UTC, which is what Django stores. NOW() would be the session's local time.
 NOW = "UTC_TIMESTAMP(6)"
 
 _INSERT = """
 INSERT INTO {table} ({columns}, available_at, created_at, status, published_at) VALUES {rows}
 """
 _VALUES = f"({', '.join(['%s'] * len(NEW_COLUMNS))}, {{due}}, {NOW}, {{settled}})"
-#: Status and time of publishing: there is nothing left to do here about a message for Debezium.
+#: The status and published_at of a new row. A message for Debezium is stored as published.
 _SETTLED = {True: f"'published', {NOW}", False: "'pending', NULL"}
-#: The 32 digits of a UUID, with hyphens.
+#: Adds hyphens to the 32 hexadecimal digits of a UUID.
 _HYPHENATED = "INSERT(INSERT(INSERT(INSERT({}, 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-')"
 _RETURNING = " RETURNING message_id, id, available_at, created_at"
 _INSERTED = """
@@ -71,8 +73,9 @@ SELECT message_id, id, available_at, created_at FROM {table} WHERE message_id IN
 # A locking read sees what others have committed since this transaction's snapshot.
 _EXISTING = "SELECT message_id FROM {table} WHERE message_id IN {ids} LOCK IN SHARE MODE"
 
-# On a conflict the row that was there is moved by a microsecond: a changed row is counted twice, while
-# an unchanged one would be counted like a new one, because Django asks for the number of rows found.
+# On a conflict, the existing row's timestamp is increased by a microsecond. A changed row counts
+# twice in the row count, which reveals the conflict. An unchanged row would count once, like a new
+# row, because Django connects with the FOUND_ROWS flag.
 _INSERT_PROCESSED = """
 INSERT INTO {table}
     (consumer, message_id, topic, aggregate_type, aggregate_id, sequence, processed_at)
@@ -82,7 +85,8 @@ ON DUPLICATE KEY UPDATE processed_at = processed_at + INTERVAL 1 MICROSECOND
 _WAITING = "SET STATEMENT innodb_lock_wait_timeout = {} FOR"
 _PROCESSED_VALUES = f"(%s, %s, %s, %s, %s, %s, {NOW})"
 
-#: A row that was in the way may be gone when it is looked for: its transaction rolled back.
+#: How often an insert is tried after a duplicate key error. The conflicting row may be gone when it
+#: is looked up, if its transaction has rolled back.
 INSERT_ATTEMPTS = 10
 
 
@@ -91,7 +95,7 @@ def places(values: Sequence[object]) -> str:
 
 
 def _uuid(value: UUID | str) -> UUID:
-    """Native on newer versions of MariaDB, 32 digits elsewhere; both read either form."""
+    """Convert a UUID column's value, which is a UUID object or a string, to a UUID object."""
     return value if isinstance(value, UUID) else UUID(value)
 
 
@@ -111,8 +115,8 @@ MYSQL = replace(
     MARIADB, matches="REGEXP_LIKE(topic, %s, 'c')", hint="/*+ SUBQUERY(MATERIALIZATION) */"
 )
 
-# Walks the index in its own order, without a lock: other relays are kept away by GET_LOCK, and what
-# producers insert meanwhile is simply not seen.
+# Reads the index in order without locking rows. GET_LOCK keeps other relays out, and rows that
+# producers insert in the meantime are left for the next claim.
 _CANDIDATES = """
 {with_busy}
 SELECT id, size, topic, aggregate_type, aggregate_id FROM {table} {due_index}
@@ -122,8 +126,8 @@ LIMIT %s
 """
 _FREE = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 
-# Always by primary key, whatever the optimizer thinks of a small table: a scan would wait for the
-# locks of others on rows that do not matter here.
+# Always use the primary key, even if the optimizer prefers to scan a small table. A scan would wait
+# for other transactions' locks on unrelated rows.
 _LOCK = """
 SELECT id FROM {table} FORCE INDEX (PRIMARY)
 WHERE id IN {ids} AND status = 'pending' AND available_at <= {now} AND {free}
@@ -141,8 +145,8 @@ _AS = {"unroutable_for": f"TIMESTAMPDIFF(MICROSECOND, unroutable_since, {NOW}) /
 _HELD = """
 SELECT id FROM {table} FORCE INDEX (PRIMARY) WHERE id IN {ids} AND lease_token = %s FOR UPDATE
 """
-# STRAIGHT_JOIN: from the ids to their rows, and to no others. Given a list of ids, a DELETE scans a small table
-# whatever index it is told to use, and waits for whoever has written into it.
+# STRAIGHT_JOIN makes the database start from the ids and touch only their rows. With a plain list
+# of ids, a DELETE scans a small table despite any index hint, and waits for other writers.
 _LISTED = """
 JSON_TABLE('[{ids}]', '$[*]' COLUMNS (row_id BIGINT PATH '$')) AS listed
 STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
@@ -162,27 +166,27 @@ STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
 SET {changes}, lease_token = NULL, lease_expires_at = NULL
 """
 
-#: Django's default. What MySQL calls utf8 ends at U+FFFF.
+#: Django's default character set. MySQL's "utf8" cannot store characters above U+FFFF.
 _EVERY_CHARACTER = "utf8mb4"
 _STATEMENT_LOG = (
-    "The server writes its binary log as statements, and refuses to do so for transactions at READ"
-    " COMMITTED, at which relays claim and settle."
+    "The server has binlog_format = STATEMENT, so it refuses writes at READ COMMITTED, the "
+    "isolation level that relays use."
 )
 _GALERA = (
-    "The server is a node of a Galera cluster, which supports no GET_LOCK: relays cannot take turns,"
-    " and would not keep the order of aggregates."
+    "The server is a node of a Galera cluster, which does not support GET_LOCK. Relays "
+    "could claim at the same time and publish an aggregate's messages out of order."
 )
 _VARIABLES = """
 SHOW SESSION VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format', 'wsrep_on')
 """
 
 
-#: Row ids, and the aggregate in whose order each stands; None: in no order.
+#: Maps each row id to its aggregate, or to None if the message is unordered.
 _Candidates: TypeAlias = dict[int, tuple[str, ...] | None]
 
 
 class MySQL(Database):
-    """MariaDB 10.6 and later, MySQL 8.0.13 and later."""
+    """The operations for MariaDB 10.6 and later, and for MySQL 8.0.13 and later."""
 
     vendor = "mysql"
     copies_captured = True
@@ -213,7 +217,7 @@ class MySQL(Database):
             try:
                 return self._insert_or_fail(cursor, rows)
             except IntegrityError as error:
-                # InnoDB has taken back the statement, not the transaction.
+                # InnoDB has rolled back only the statement, so the transaction can continue.
                 if not is_duplicate_key(error) or attempt + 1 == INSERT_ATTEMPTS:
                     raise
             known = self._existing(cursor, rows)
@@ -243,7 +247,8 @@ class MySQL(Database):
 
     def _due(self, row: NewMessage) -> Fragment:
         if row.available_at is not None:
-            # A time in the past is now: an older one would overtake its aggregate's earlier rows.
+            # A past due time is replaced with the current time. Otherwise the message would
+            # overtake earlier messages of its aggregate.
             due = as_stored(row.available_at, self.connection)
             return f"GREATEST(CAST(%s AS DATETIME(6)), {NOW})", (due,)
         if row.delay:
@@ -256,13 +261,14 @@ class MySQL(Database):
         return {_uuid(message_id) for (message_id,) in cursor.fetchall()}
 
     def begin_effect(self) -> str | None:
-        # A deadlock takes the whole transaction back. Django does not see it where the error was caught,
-        # and what follows begins another one. A savepoint does not outlive its transaction.
+        # A deadlock rolls back the whole transaction. If the handler catches the error, Django does
+        # not notice, and the next statement starts a new transaction. A savepoint reveals this,
+        # because it disappears with its transaction.
         return self.connection.savepoint()
 
     def refuse_undone(self, effect: str | None) -> None:
         super().refuse_undone(effect)
-        if effect is None:  # tables without transactions
+        if effect is None:  # The tables do not support transactions.
             return
         try:
             self.connection.savepoint_commit(effect)
@@ -275,7 +281,8 @@ class MySQL(Database):
         self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
         new: set[UUID] = set()
-        # MySQL sets this time-out for a whole session only, which would be the handler's as well.
+        # MySQL can set this timeout only for the whole session, which would also affect the
+        # handler.
         waiting = _WAITING.format(ceil(max_wait)) if compat.is_mariadb(self.connection) else ""
         with self.connection.cursor() as cursor:
             for chunk in chunks(rows):
@@ -304,7 +311,8 @@ class MySQL(Database):
         )
         known = cursor.rowcount - len(rows)
         if known and savepoint:
-            # Which of them were there cannot be said: once more, one by one.
+            # The row count does not say which rows already existed, so insert them again one by
+            # one.
             self.connection.savepoint_rollback(savepoint)
             return set().union(
                 *(self._insert_chunk(cursor, waiting, consumer, [row]) for row in rows)
@@ -332,7 +340,7 @@ class MySQL(Database):
         return rows
 
     def _candidates(self, cursor: CursorWrapper, limits: Limits) -> _Candidates:
-        """What a claim would take, in the claim's order, cut off at the limit of bytes."""
+        """Return the rows that can be claimed, in order, up to the limits on rows and bytes."""
         sql, params = self._claiming(_CANDIDATES, limits)
         cursor.execute(sql, (*params, limits.rows))
         found: _Candidates = {}
@@ -346,10 +354,11 @@ class MySQL(Database):
         return found
 
     def _lock(self, cursor: CursorWrapper, candidates: _Candidates) -> list[int]:
-        """Lock them, but for those that somebody holds and what comes after these in their aggregates.
+        """Lock the candidate rows, and return the ids of the rows that can be claimed.
 
-        InnoDB locks each row that a statement looks at, if only for as long as it takes to see that
-        it is none of those that are meant: whoever works on the table holds some for a moment.
+        Skip the rows that another transaction has locked, and the later rows of their aggregates.
+        Such locks are common, because InnoDB briefly locks every row that a writing statement
+        inspects, even if the row does not match.
         """
         if not candidates:
             return []
@@ -387,7 +396,7 @@ class MySQL(Database):
     def is_read_only(self) -> bool:
         with self.connection.cursor() as cursor:
             cursor.execute("SELECT @@GLOBAL.read_only")
-            # A number; from MariaDB 12 on a word, of which there are several for yes.
+            # The value is a number. From MariaDB 12 it is a word, and several words mean "on".
             return cursor.fetchone()[0] not in (0, "OFF")
 
     def problems(self) -> list[tuple[str, str]]:
@@ -410,7 +419,7 @@ class MySQL(Database):
             found.append((_STATEMENT_LOG, "Set binlog_format to ROW or MIXED."))
         if variables.get("wsrep_on") == "ON":
             found.append(
-                (_GALERA, "Keep the outbox on a server that is no node of such a cluster.")
+                (_GALERA, "Put the outbox on a server that is not part of a Galera cluster.")
             )
         return found
 
@@ -421,7 +430,10 @@ class MySQL(Database):
 
     @contextmanager
     def transaction(self) -> Iterator[CursorWrapper]:
-        """At READ COMMITTED: above it InnoDB locks gaps between rows, and producers would wait."""
+        """Open a transaction at READ COMMITTED, and yield a cursor.
+
+        At stricter levels, InnoDB locks the gaps between rows, which would block producers.
+        """
         outermost = not compat.in_atomic_block(self.connection)
         by_primary_key = self.connection.execute_wrapper(self._by_primary_key)
         with super().transaction() as cursor, by_primary_key:
@@ -432,10 +444,10 @@ class MySQL(Database):
     def _by_primary_key(
         self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any
     ) -> Any:
-        """Have Django's UPDATEs of messages, and its DELETEs by id, lock rows as a settle does.
+        """Make the ORM's UPDATEs of messages and its DELETEs by id use the primary key.
 
-        By another index, which the optimizer prefers for a few busy rows among many ids, they would
-        lock those of others too, and each be a deadlock for the other.
+        The optimizer may prefer another index. The statement would then also lock rows that other
+        transactions are working on, which can cause deadlocks.
         """
         if table := compat.table_deleted_by_id(sql, params):
             ids = ", ".join(map(str, params))
@@ -452,7 +464,10 @@ class MySQL(Database):
 
     @contextmanager
     def _named_lock(self, name: str, timeout: int) -> Iterator[bool]:
-        """A lock of this database's own: GET_LOCK's names belong to the whole server."""
+        """Try to take a named lock within ``timeout`` seconds, and yield whether that succeeded.
+
+        The lock's key includes the database name, because GET_LOCK's names are server-wide.
+        """
         place = f"{self.connection.settings_dict['NAME']}\n{self.table}\n{name}"
         key = "django_outbox." + blake2b(place.encode(), digest_size=16).hexdigest()
         with self.connection.cursor() as cursor:
@@ -469,5 +484,5 @@ class MySQL(Database):
             with self.connection.cursor() as cursor:
                 cursor.execute("DO RELEASE_LOCK(%s)", [key])
         except Error:
-            # The connection is broken: the lock ends with the session.
+            # The connection is broken. Closing it ends the session, which releases the lock.
             self.connection.close()

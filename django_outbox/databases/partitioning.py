@@ -1,4 +1,4 @@
-"""An outbox in partitions by month: the migration operation that makes them, and their upkeep. PostgreSQL only."""
+"""Partition the outbox table by month on PostgreSQL, and create and drop its partitions."""
 
 from __future__ import annotations
 
@@ -24,16 +24,15 @@ from django_outbox.databases.migration_operations import WakeSleepingRelays
 
 logger = logging.getLogger("django_outbox.databases.partitioning")
 
-# The months of a partitioned outbox on PostgreSQL: made ahead of time, dropped as a whole.
-#
-# The parent is partitioned by the month of ``created_at``, in UTC. Its partitions are
-# ``…_earlier`` (what there was before), one ``…_pYYYY_MM`` for each month, and ``…_default`` for what no
-# month was made for in time. The primary key and the unique message id are each partition's own: a
-# unique index of the whole could not leave out ``created_at``, and would tell nothing with it.
+# Monthly partitions are created in advance and dropped as a whole. The table is partitioned by the
+# month of ``created_at``, in UTC. The partitions are ``…_earlier`` for the rows that existed before
+# partitioning, one ``…_pYYYY_MM`` per month, and ``…_default`` for rows whose month has no
+# partition. Each partition has its own primary key and unique index on the message id. A unique
+# index on the whole table would have to include ``created_at``, so it would not detect duplicates.
 
-#: Months that are made ahead of the present one.
+#: The number of future months for which partitions are created.
 AHEAD = 2
-#: How long the table may be locked against everybody, or a lock be waited for, which holds up others too.
+#: How long to wait for a table lock. Keep this short, because waiting blocks other sessions too.
 LOCK_TIMEOUT = "500ms"
 
 _IS_PARTITIONED = (
@@ -51,7 +50,7 @@ _LIKE = (
     "CREATE TABLE {leaf} (LIKE {table} INCLUDING DEFAULTS INCLUDING CONSTRAINTS INCLUDING STORAGE)"
 )
 _OWN_KEYS = "ALTER TABLE {leaf} ADD PRIMARY KEY (id), ADD UNIQUE (message_id)"
-#: The storage parameters of a table, and whose it is: another role may run migrations.
+#: Reads a table's storage parameters and its owner, which may not be the role that migrates.
 SETTINGS = """
 SELECT array_to_string(reloptions, ', '), quote_ident(pg_get_userbyid(relowner))
 FROM pg_class WHERE oid = %s::regclass
@@ -64,30 +63,30 @@ INSERT INTO {leaf} SELECT * FROM moved
 """
 _KEPT = "EXISTS (SELECT FROM {leaf} WHERE status = '{status}' {younger})"
 _YOUNGER = "AND {column} >= statement_timestamp() - %s * INTERVAL '1 second'"
-#: What a retention counts from, by status.
+#: For each status, the column from which the retention period is measured.
 _AGED_BY = {"published": "published_at", "discarded": "available_at", "dead": "available_at"}
 
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """One partition, by its unquoted name."""
+    """One partition of the outbox table. Its name is not quoted."""
 
     name: str
     ends: datetime | None
-    """The end of its last month, in UTC; None: the default partition."""
+    """The end of the partition's last month in UTC, or None for the default partition."""
 
 
 class Partitions:
     """The partitions of one outbox table."""
 
     def __init__(self, alias: str, table: str) -> None:
-        """``table`` is the parent's name, unquoted."""
+        """Take the database alias and the unquoted name of the partitioned table."""
         self._alias = alias
         self._name = table
         self._table = self._quoted(table)
 
     def all(self) -> list[Partition]:
-        """Every partition, the default one last."""
+        """Return all partitions in chronological order, with the default partition last."""
         with self._connection.cursor() as cursor:
             cursor.execute(_PARTITIONS, [self._table])
             return [
@@ -96,9 +95,10 @@ class Partitions:
             ]
 
     def make_ahead(self, months: int = AHEAD) -> list[str]:
-        """Make what is missing for this month and so many further ones; returns the new names.
+        """Create the missing partitions for this month and the next ``months`` months.
 
-        Where somebody has the table locked it makes none: the default partition takes what comes.
+        Return the names of the new partitions. A partition is skipped if another transaction has
+        locked the table. The rows of its month then go into the default partition.
         """
         made: list[str] = []
         known = self.all()
@@ -114,11 +114,12 @@ class Partitions:
         return made
 
     def make(self, cursor: CursorWrapper, name: str, month: datetime) -> None:
-        """Make the partition of one month, and move there what the default one has of it."""
+        """Create the partition for one month, and move that month's rows out of the default one."""
         leaf, default = self._quoted(name), self._quoted(f"{self._name}_default")
         begins, ends = month, next_month(month)
-        # Nobody can write into the default one until the new one takes its place. Before anything is
-        # read: above READ COMMITTED, what was committed while this waits would not be seen and moved.
+        # Block writes to the default partition until the new partition is attached. Take the lock
+        # before reading anything: above READ COMMITTED, rows that are committed during the wait
+        # would otherwise not be seen and moved.
         cursor.execute(f"LOCK TABLE {default} IN ACCESS EXCLUSIVE MODE")
         self.make_leaf(cursor, name, like=default)
         cursor.execute(_MOVE.format(default=default, leaf=leaf), [begins, ends])
@@ -126,7 +127,10 @@ class Partitions:
         cursor.execute(f"ALTER TABLE {self._table} ATTACH PARTITION {leaf} FOR VALUES {bounds}")
 
     def make_leaf(self, cursor: CursorWrapper, name: str, *, like: str) -> None:
-        """Make a table that can become a partition, with keys of its own and the settings of ``like``."""
+        """Create a table that can be attached as a partition.
+
+        It gets its own keys, and the storage parameters and owner of the table ``like``.
+        """
         leaf = self._quoted(name)
         cursor.execute(_LIKE.format(leaf=leaf, table=self._table))
         cursor.execute(_OWN_KEYS.format(leaf=leaf))
@@ -137,10 +141,11 @@ class Partitions:
         cursor.execute(f"ALTER TABLE {leaf} OWNER TO {owner}")
 
     def droppable(self, retention: Mapping[str, timedelta | None] | None) -> list[str]:
-        """The months that are over and hold nothing that is kept.
+        """Return the names of the partitions of past months that contain no message to keep.
 
-        ``retention`` says by status for how long, None for ever; None for all: they have to be empty.
-        What is pending is always kept.
+        ``retention`` maps each status to its retention period, where None means forever. If
+        ``retention`` itself is None, only empty partitions are returned. Pending messages are
+        always kept.
         """
         now = read_clock(self._alias)
         over = [each for each in self.all() if each.ends is not None and each.ends <= now]
@@ -148,7 +153,7 @@ class Partitions:
             return [each.name for each in over if not self._keeps(cursor, each.name, retention)]
 
     def rows_of(self, names: Collection[str]) -> Q:
-        """The condition of the rows that lie in these partitions."""
+        """Return a filter for the rows that are stored in the named partitions."""
         found, begins = Q(pk__in=()), None
         for each in self.all():
             if each.name in names and each.ends is not None:
@@ -162,7 +167,10 @@ class Partitions:
         return found
 
     def drop(self, name: str, retention: Mapping[str, timedelta | None] | None) -> bool:
-        """Drop one of these, if it still is one when nobody can write any more. False: not this time."""
+        """Lock the table, and drop the partition if it still contains no message to keep.
+
+        Return whether the partition was dropped.
+        """
         with self._unless_locked(name) as cursor:
             cursor.execute(f"LOCK TABLE ONLY {self._table} IN ACCESS EXCLUSIVE MODE")
             if not self._keeps(cursor, name, retention):
@@ -191,7 +199,10 @@ class Partitions:
 
     @contextmanager
     def _unless_locked(self, name: str) -> Iterator[CursorWrapper]:
-        """A transaction that waits for no lock for long; what does not succeed is for the next time."""
+        """Open a transaction with a short lock timeout, and yield a cursor.
+
+        If the timeout expires, log a warning and roll back instead of raising an error.
+        """
         try:
             with transaction.atomic(using=self._alias), self._connection.cursor() as cursor:
                 cursor.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'")
@@ -200,7 +211,8 @@ class Partitions:
             if not is_lock_timeout(error):
                 raise
             logger.warning(
-                "The partition %s has to wait: the table is in use by a long transaction.",
+                "The partition %s was not created or dropped, because a long transaction is "
+                "using the table. The next pruning run will try again.",
                 name,
                 extra={"event": "partition_waits", "partition": name},
             )
@@ -214,7 +226,7 @@ class Partitions:
 
 
 def partitions_of(alias: str, table: str) -> Partitions | None:
-    """The partitions of this table; None where it has none, or the database knows none of this kind."""
+    """Return the table's ``Partitions``, or None if it is not a partitioned PostgreSQL table."""
     connection = connections[alias]
     if connection.vendor != "postgresql":
         return None
@@ -224,31 +236,29 @@ def partitions_of(alias: str, table: str) -> Partitions | None:
 
 
 def month_of(moment: datetime) -> datetime:
-    """When its month began, in UTC."""
+    """Return the start of the month that contains this timestamp, in UTC."""
     return moment.astimezone(UTC).replace(day=1, hour=0, minute=0, second=0, microsecond=0)
 
 
 def next_month(month: datetime) -> datetime:
-    """When the month after it begins."""
+    """Return the start of the following month, given the start of a month."""
     return month_of(month + timedelta(days=32))
 
 
-# The migration operation that partitions the outbox by month. PostgreSQL only; nothing elsewhere.
-#
-# Named by projects' migrations, so the path is fixed. What partitions cost and bring:
-# docs/howto/retention.md.
+# The migration operation that partitions the outbox. Projects' migrations import it, so do not move
+# it. docs/howto/retention.md describes the costs and benefits of partitioning.
 
 _LABEL, _MODEL = "django_outbox", "OutboxMessage"
 
 _REFERENCES = """
 SELECT conrelid::regclass::text FROM pg_constraint WHERE contype = 'f' AND confrelid = %s::regclass
 """
-#: Indexes that no constraint needs, with the statements that make them.
+#: Lists the non-unique indexes and the statements that create them.
 _INDEXES = """
 SELECT relname, pg_get_indexdef(indexrelid) FROM pg_index JOIN pg_class ON oid = indexrelid
 WHERE indrelid = %s::regclass AND NOT indisunique
 """
-#: Those of the first partition that PostgreSQL has not recognised, and made anew.
+#: Lists the first partition's old indexes that PostgreSQL has replaced instead of reusing.
 _SUPERSEDED = """
 SELECT indexrelid::regclass::text FROM pg_index
 WHERE indrelid = %s::regclass AND NOT indisunique
@@ -266,18 +276,20 @@ SELECT setval(pg_get_serial_sequence(%s, 'id'), %s, %s)
 
 
 class PartitionOutbox(Operation):
-    """Turn the outbox's table into one that is partitioned by the month of ``created_at``.
+    """A migration operation that partitions the outbox table by the month of ``created_at``.
 
-    What there is becomes the first partition, as it stands: no row is copied, but read once, while
-    nobody else can use the table. Reversed, every row is copied back into one table. The migration has
-    to depend on the latest one of ``django_outbox``.
+    The existing table becomes the first partition. Its rows are not copied, but they are read once
+    while the table is locked. Reversing the operation copies all rows back into one table. On
+    databases other than PostgreSQL, the operation does nothing.
+
+    The migration must depend on the latest migration of ``django_outbox``.
     """
 
     reversible = True
     reduces_to_sql = False
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
-        """Nothing: models look the same."""
+        """Do nothing, because the operation does not change any model."""
 
     def database_forwards(
         self,
@@ -309,13 +321,13 @@ class PartitionOutbox(Operation):
         return "partition_outbox"
 
     def _table(self, schema_editor: BaseDatabaseSchemaEditor, state: ProjectState) -> str:
-        """The table's name; empty where there is nothing to do."""
+        """Return the name of the outbox table, or an empty string if the operation is skipped."""
         try:
             model: type[Model] = state.apps.get_model(_LABEL, _MODEL)
         except LookupError:
             raise ValueError(
-                "PartitionOutbox needs the outbox's table: let the migration depend on the latest one"
-                f" of {_LABEL!r}."
+                "PartitionOutbox needs the outbox table. Add the latest migration of "
+                f"{_LABEL!r} to the dependencies of this migration."
             ) from None
         connection = schema_editor.connection
         if connection.vendor != "postgresql" or not self.allow_migrate_model(
@@ -347,7 +359,7 @@ def _partition(cursor: CursorWrapper, table: str, alias: str) -> None:
         " INCLUDING STORAGE INCLUDING COMMENTS) PARTITION BY RANGE (created_at)"
     )
     _give_identity(cursor, parent, last_value)
-    # The same definitions: PostgreSQL finds the indexes that the first partition has already.
+    # Use the same definitions, so that PostgreSQL reuses the first partition's existing indexes.
     for _, definition in indexes:
         cursor.execute(definition)
     month = next_month(month_of(read_clock(alias)))
@@ -394,13 +406,17 @@ def _refuse_references(cursor: CursorWrapper, table: str) -> None:
     references = [name for (name,) in _ask(cursor, _REFERENCES, table)]
     if references:
         raise ProgrammingError(
-            f"{', '.join(references)} has a foreign key to the outbox's table. A partitioned table has"
-            " no unique id that it could point to: keep the message id in a column of its own instead."
+            f"{', '.join(references)} has a foreign key to the outbox table. A partitioned "
+            "table has no unique id that a foreign key could refer to. Store the message id "
+            "in an ordinary column instead."
         )
 
 
 def _drop_identity(cursor: CursorWrapper, table: str) -> tuple[int, bool]:
-    """The last value of the sequence, and whether it was given out; the column is then a plain one."""
+    """Turn the id into an ordinary column, and return the state of its former sequence.
+
+    The state is the sequence's last value and whether that value has been used.
+    """
     cursor.execute("SELECT pg_get_serial_sequence(%s, 'id')", [table])
     (sequence,) = cursor.fetchone()
     cursor.execute(f"SELECT last_value, is_called FROM {sequence}")
@@ -420,7 +436,7 @@ def _drop_wake_up(cursor: CursorWrapper, table: str) -> None:
 
 
 def _finish(cursor: CursorWrapper, table: str, owner: str, grants: list[Any]) -> None:
-    """What hangs on the table and is not copied with its columns."""
+    """Restore a table's owner, trigger and privileges, which are not copied with its columns."""
     cursor.execute(f"ALTER TABLE {table} OWNER TO {owner}")
     for statement in WakeSleepingRelays(_MODEL).forwards(table):
         cursor.execute(statement)

@@ -1,4 +1,8 @@
-"""PostgreSQL: one statement claims, an advisory lock keeps order, and what is written travels as arrays."""
+"""The outbox's database operations on PostgreSQL.
+
+A claim is a single statement, and an advisory lock keeps messages in order between relays. Bulk
+inserts send their values as arrays.
+"""
 
 from __future__ import annotations
 
@@ -50,20 +54,19 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_outbox.databases.postgresql")
 
-# Lists as PostgreSQL's array literals, a whole column of a thousand rows in a few C calls. Pure.
-#
-# The drivers' own adaptation of a list calls Python for each element, which is half the time of a large
-# INSERT. The literal goes to the server as an ordinary text parameter with a cast.
+# These functions convert lists to PostgreSQL array literals, which are sent as text parameters with
+# a cast. The drivers' own conversion runs Python code for each element, which takes about half the
+# time of a large INSERT.
 
 _NUL = "\x00"
 
 
 def text_array(values: Sequence[str]) -> str:
-    """Texts as a literal for ``%s::text[]``, ``jsonb[]`` and other types that are written as text.
+    """Return the strings as an array literal for ``%s::text[]``, ``%s::jsonb[]`` and the like.
 
-    Raises ``ValueError`` for NUL, which no text of PostgreSQL can hold.
+    :raises ValueError: If a string contains NUL, which PostgreSQL cannot store in text.
     """
-    # NUL separates until everything else is escaped: it can stand in no value.
+    # NUL is a safe temporary separator during escaping, because no value may contain it.
     joined = _NUL.join(values)
     if joined.count(_NUL) != max(len(values) - 1, 0):
         raise ValueError("PostgreSQL text cannot contain NUL (0x00).")
@@ -74,35 +77,37 @@ def text_array(values: Sequence[str]) -> str:
 
 
 def plain_array(values: Iterable[object]) -> str:
-    """Numbers, UUIDs and None as a literal: what needs no quotes."""
+    """Return an array literal of values that need no quotes: numbers, UUIDs and None."""
     return f"{{{','.join(['NULL' if value is None else str(value) for value in values])}}}"
 
 
-# PostgreSQL: what producers and the inbox write, in the caller's transaction.
+# The statements that producers and the inbox run in the caller's transaction.
 
 Row = TypeVar("Row")
 Written = TypeVar("Written")
 
-#: A transaction's status after an error (libpq's PQTRANS_INERROR), as both drivers tell it.
+#: The status of a failed transaction in both drivers (libpq's PQTRANS_INERROR).
 _IN_ERROR = 3
 
-#: The clock at the beginning of the statement: after any wait for a lock in an earlier one.
+#: The time at which the statement began, which is after any lock wait of an earlier statement.
 NOW = "STATEMENT_TIMESTAMP()"
 
 _WRITTEN_AS_TEXT = {"text", "jsonb"}
 
-# Times come back as text, which Python reads faster than the drivers do. A message that is due now has
-# the same time twice: statement_timestamp() stands still within a statement.
+# Timestamps are returned as text, which Python parses faster than the drivers do. If the message is
+# due now, available_at equals created_at, because statement_timestamp() is constant within a
+# statement.
 _INSERT = """
 INSERT INTO {table} ({columns}, available_at{more_columns})
 VALUES ({values}, {due})
 {on_conflict}
 RETURNING id, created_at::text{available_at}
 """
-# Whichever unique index it is: in a partitioned table, that of message ids is each partition's own.
+# No index is named, because each partition of a partitioned table has its own unique index.
 _ON_CONFLICT = "ON CONFLICT DO NOTHING"
 
-# Most events leave half of the columns at their defaults, and every value that travels costs the caller's transaction.
+# Columns that have their default value are left out of the INSERT, because every parameter makes
+# the caller's transaction slower.
 _DEFAULTS = tuple(column.default for column in NEW_COLUMNS.values())
 _TYPES = tuple(column.type for column in NEW_COLUMNS.values())
 
@@ -120,7 +125,7 @@ def _insert_sql(table: str, columns: tuple[str, ...], due: str, is_fresh: bool) 
     )
 
 
-# The rows keep their order: unnest() hands them out one after the other, and so come their ids.
+# unnest() returns the rows in order, so their ids are assigned in the same order.
 _INSERT_MANY = """
 INSERT INTO {table} ({columns}, available_at, status, published_at)
 SELECT {columns}, GREATEST(due, {now} + delay * INTERVAL '1 second'), {settled}
@@ -136,9 +141,10 @@ FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::text[], %s::bigint[]) AS new
 ON CONFLICT (consumer, message_id) DO NOTHING
 RETURNING message_id
 """
-# One message at a time is the inbox's hot path: arrays would double what the statement costs, and so would
-# two more statements around it. The values are computed before the index is asked, where it may have to
-# wait, and what is returned after that.
+# Inserting a single row is the inbox's most common operation. Arrays would double its cost, and so
+# would separate statements that set and reset the lock timeout. The timeout is therefore set in
+# VALUES, which is evaluated before any wait for the index, and reset in RETURNING, which is
+# evaluated afterwards.
 _INSERT_ONE_PROCESSED = """
 INSERT INTO {table} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
 VALUES (%s, %s, CASE WHEN {wait_briefly} <> '' THEN %s END, %s, %s, %s)
@@ -164,16 +170,17 @@ def _insert_one_processed_sql(table: str, max_wait: float) -> str:
 
 
 _DELAYED = f"{NOW} + %s * INTERVAL '1 second'"
-#: Of a message for Debezium: due, and done with.
+#: The available_at, status and published_at of a message for Debezium.
 _CAPTURED = f"{NOW}, 'published', {NOW}"
-# A time in the past is now: an older one would overtake what its aggregate has written before.
+# A past due time is replaced with the current time. Otherwise the message would overtake earlier
+# messages of its aggregate.
 _SCHEDULED = f"GREATEST(%s, {NOW})"
 
 
-#: A time as an integer: the drivers would parse each timestamp in Python.
+#: Converts a timestamp to an integer, because the drivers are slow at parsing timestamps.
 MICROSECONDS = "(extract(epoch FROM {}) * 1000000)::bigint"
-#: What time it is for a claim: it may have waited for another one since its own turn began. In a subquery,
-#: so that it is asked once and an index can be searched for it.
+#: The current time for a claim, which may have waited for another claim since it was sent. The
+#: subquery makes PostgreSQL evaluate it once, so that it can be used to search an index.
 _CLAIM_NOW = "(SELECT clock_timestamp())"
 DIALECT = Dialect(
     now=_CLAIM_NOW,
@@ -189,9 +196,10 @@ DIALECT = Dialect(
     """,
 )
 
-# Served by the partial index (available_at, id) WHERE status = 'pending'. SKIP LOCKED: what somebody
-# else works on is passed over, never waited for. The payload is read of the taken rows only. As an array
-# they are taken once, whatever the plan; joined, a plan made for an empty table takes them for each row.
+# Uses the partial index (available_at, id) WHERE status = 'pending'. SKIP LOCKED skips rows that
+# other transactions have locked. Only the payloads of the claimed rows are read. The ids are passed
+# to the UPDATE as an array, so that they are selected once. With a join, a plan that was made for
+# an empty table would select them again for each row.
 _DUE = """
 due AS MATERIALIZED (
     {with_busy}
@@ -243,8 +251,9 @@ SET {COUNT_ATTEMPT},
 WHERE message.id = ANY(ARRAY(SELECT id FROM taken))
 """
 _CLAIM = f"WITH {_DUE}, {_TAKEN} {_LEASE} RETURNING {{returning}}"
-# Whether one of the aggregates has a row from before ``Limits.due_since``: one that was blocked, committed
-# late or requeued. Each is looked up once. By ">=", so that no index but that of fresh rows has the order.
+# Finds out whether a selected aggregate has a row that was due before ``Limits.due_since``, because
+# the row was blocked, committed late or requeued. Each aggregate is looked up once. The comparison
+# uses ">=" so that only the index of unattempted rows has the requested order.
 _OVERTAKEN = """
 overtaken AS MATERIALIZED (
     SELECT FROM (
@@ -259,13 +268,14 @@ overtaken AS MATERIALIZED (
     WHERE earliest.available_at < %s
     LIMIT 1
 )"""
-# Where one has, nothing is taken, and a row of NULLs says so.
+# If there is such an earlier row, nothing is claimed and the result is one row of NULLs.
 _CLAIM_SINCE = f"""
 WITH {_DUE}, {_OVERTAKEN}, {_TAKEN},
 leased AS ({_LEASE} AND NOT EXISTS (SELECT FROM overtaken) RETURNING {{returning}})
 SELECT leased.* FROM leased FULL JOIN overtaken ON FALSE
 """
-# The row anew, under its id: a publication that takes INSERTs alone would not see an UPDATE.
+# Deletes the row and inserts it again with the same id, because the publication contains only
+# INSERTs.
 _CAPTURE_AGAIN = """
 WITH gone AS (DELETE FROM {table} WHERE id IN ({ids}) RETURNING *)
 INSERT INTO {table} (id, {columns}, created_at, status, published_at)
@@ -279,12 +289,12 @@ _AS = {
 }
 _RETURNING = ", ".join(_AS.get(column, f"message.{column}") for column in CLAIMED_COLUMNS)
 
-# For the claim's transaction only. No relay waits for ever, nor keeps others waiting when its machine is
-# gone before it has read the answer. Walk the indexes in their order and look sets up by hash, even where
-# the statistics are of a time when the table looked different, as a queue's always are; room for a million
-# aggregates in those sets; no compiling of a statement that runs for milliseconds. No wait for the disk: a
-# lease that a crash of the server takes along means that its messages are sent once more, which a lease
-# that ends in the crash means as well.
+# These settings apply only to the claim's transaction. The timeouts keep a relay from waiting
+# forever, and from blocking other relays if its machine fails before it has read the result. The
+# planner settings enforce index scans and hash lookups, because the statistics of a queue table are
+# always out of date. work_mem leaves room for a million aggregates in the hashed sets. JIT is off
+# because the statement runs for only milliseconds. The commit does not wait for the disk: if a
+# crash loses a lease, its messages are published again, as they are after an expired lease.
 _PLANNER_SETTINGS = """
 set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
 set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
@@ -296,11 +306,12 @@ set_config('lock_timeout', '{{max_wait}}s', TRUE), set_config('tcp_user_timeout'
 set_config('synchronous_commit', 'off', TRUE), {_PLANNER_SETTINGS}
 """
 _UNKNOWN_ISOLATION = (
-    "The server begins transactions at {level}, of which Django is not told: a message id that another"
-    " transaction has just written breaks the transaction instead of being known."
+    "The server's default isolation level is {level}, but Django's settings do not say so. "
+    "If two transactions write the same message id at once, one fails instead of detecting "
+    "the duplicate."
 )
-# An answer that is not taken, or two questions without an answer, and the server gives the client up: after
-# less than a minute, not after two hours. Behind a pooler the client is the pooler, and the session others'.
+# With these TCP settings, the server ends the session of an unresponsive client within a minute
+# instead of two hours. They are not set behind a pooler, where other clients share the session.
 _NOTICE_LOST_CLIENT = """
 SELECT CASE WHEN pg_backend_pid() = %s THEN
     set_config('tcp_keepalives_idle', '15', FALSE) || set_config('tcp_keepalives_interval', '10', FALSE)
@@ -308,10 +319,10 @@ SELECT CASE WHEN pg_backend_pid() = %s THEN
 END
 """
 _POOLED = (
-    "A pooler stands between this project and the server, behind which nothing can be listened to:"
-    " with OUTBOX['WAKEUP'] = 'notify' relays poll all the same."
+    "The project connects through a connection pooler, where LISTEN does not work. Relays "
+    "poll although OUTBOX['WAKEUP'] is 'notify'."
 )
-_UNPOOL = "Lead the relay's alias straight to the server, or set OUTBOX['WAKEUP'] to 'poll'."
+_UNPOOL = "Connect the relay directly to the server, or set OUTBOX['WAKEUP'] to 'poll'."
 _WALK_INDEXES = """
 SELECT set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
     set_config('enable_sort', 'off', TRUE)
@@ -319,7 +330,7 @@ SELECT set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan'
 
 
 class PostgreSQL(Database):
-    """PostgreSQL 14 and later, as Django 5.2 asks for."""
+    """The operations for PostgreSQL 14 and later, the versions that Django 5.2 supports."""
 
     vendor = "postgresql"
     supports_notify = compat.uses_psycopg3()
@@ -464,7 +475,7 @@ class PostgreSQL(Database):
                 return {values[0]}
             if compat.in_nested_block(
                 self.connection
-            ):  # the transaction goes on, and is the caller's
+            ):  # The caller's transaction continues, so restore its timeout.
                 cursor.execute(f"SELECT {_RESET_LOCK_TIMEOUT}")
             return set()
 
@@ -482,12 +493,13 @@ class PostgreSQL(Database):
 
     @property
     def _is_connected(self) -> bool:
-        # Nothing can be asked in a transaction that has failed; the driver knows.
+        # A failed transaction accepts no queries, so ask the driver instead of the server.
         return not self.connection.connection.closed
 
     @property
     def _is_undone(self) -> bool:
-        # After an error that a cursor raised Django goes on, and the server makes a rollback of the commit.
+        # After an error from a raw cursor, Django continues, but the server turns the commit into a
+        # rollback.
         connection = self.connection
         return bool(
             compat.will_roll_back(connection)
@@ -496,16 +508,17 @@ class PostgreSQL(Database):
 
     @property
     def _has_snapshot_isolation(self) -> bool:
-        """Whether the transaction sees the database as it was at its beginning."""
+        """Return whether the connection is configured for REPEATABLE READ."""
         return compat.is_repeatable_read(self.connection)
 
     def _unseen(
         self, insert: Callable[[Sequence[Row]], Written], rows: Sequence[Row]
     ) -> list[Written]:
-        """What ``insert`` returns for all rows at once, or for one after the other.
+        """Insert the rows at REPEATABLE READ, and return the results of the calls to ``insert``.
 
-        At REPEATABLE READ a row that others committed after the snapshot is an error, for which nothing
-        is written: one of ours was there. In a savepoint it costs no transaction.
+        At this level, a duplicate that was committed after the transaction's snapshot causes a
+        serialization failure. The insert therefore runs in a savepoint. If it fails, the rows are
+        inserted one by one and the duplicates are skipped.
         """
         try:
             with atomic(using=self.alias):
@@ -523,7 +536,7 @@ class PostgreSQL(Database):
 
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
         since = (limits.due_since,) if limits.due_since else ()
-        # The number of rows is not a parameter: a plan that is kept has to know how few they are.
+        # The row limit is a literal, because a reused plan has to know that the limit is small.
         sql, params = self._claiming(
             _CLAIM_SINCE if since else _CLAIM, limits, returning=_RETURNING, rows=limits.rows
         )
@@ -562,15 +575,19 @@ class PostgreSQL(Database):
         return rows
 
     def _isolation(self) -> list[str]:
-        """The claim has to see the leases of the claim that it waited for."""
+        """Return the statement that sets READ COMMITTED, unless a transaction is already open.
+
+        A claim needs this level to see the leases of the claim that it waited for.
+        """
         is_first = not compat.in_atomic_block(self.connection)
         return ["SET TRANSACTION ISOLATION LEVEL READ COMMITTED"] if is_first else []
 
     def _calls_before_claim(self, limits: Limits) -> list[str]:
-        """A statement that lets one relay after the other claim ordered messages.
+        """Return the statements that apply a claim's settings and take the claim lock.
 
-        A relay cannot see a lease that another has not committed yet. The lock is taken before the
-        claim's statement, so that the claim's snapshot is newer than the lock.
+        Only one relay at a time may claim ordered messages, because a relay cannot see another
+        relay's uncommitted leases. The lock is taken in a separate statement, so that the claim's
+        snapshot is newer than the lock.
         """
         calls = []
         if not compat.in_atomic_block(self.connection):
@@ -588,19 +605,22 @@ class PostgreSQL(Database):
 
     @contextmanager
     def transaction_between_claims(self) -> Iterator[CursorWrapper]:
-        # In a transaction of the caller's the lock would last until that ends, and no relay would work.
+        # In the caller's transaction, the lock would block all relays until that transaction ends.
         is_ours = not compat.in_atomic_block(self.connection)
         with self.transaction() as cursor:
             if is_ours:
-                # As a claim: what the claims before it have committed has to be seen.
+                # Like a claim, this transaction has to see what earlier claims have committed.
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-                # Who holds one of the rows for long must not hold up the relays with it.
+                # Limit the wait for row locks, because relays are blocked during that wait.
                 max_wait = f"set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT // 2}s', TRUE)"
                 cursor.execute(f"SELECT {max_wait}, {self._claim_lock}")
             yield cursor
 
     def _as_prepared(self, statements: Sequence[str]) -> Sequence[str]:
-        """The statements as prepared statements, where the session lasts (the same condition as for LISTEN)."""
+        """Return the commands that run the statements as prepared statements, if that is possible.
+
+        Like LISTEN, prepared statements need a direct connection to the server.
+        """
         if not self._uses_prepared:
             return statements
         driver = self.connection.connection
@@ -613,12 +633,16 @@ class PostgreSQL(Database):
         return self.supports_notify and outbox_settings().wakeup != "poll"
 
     def _disable_prepared(self) -> bool:
-        """Stop using prepared statements until the next connection. False: they were off already."""
+        """Stop using prepared statements on this connection.
+
+        Return False if they were already off.
+        """
         if not self._prepared.give_up(self.connection.connection):
             return False
         logger.warning(
-            "What the database %r had planned for claims is void: the table was changed. Claims are"
-            " planned anew each time until the next connection.",
+            "The relay's prepared statements on the database %r are no longer valid, "
+            "probably because the table was altered. The relay uses unprepared statements "
+            "until it reconnects.",
             self.alias,
             extra={"event": "plans_void", "database": self.alias},
         )
@@ -626,7 +650,9 @@ class PostgreSQL(Database):
 
     def listener(self) -> WorkListener:
         if not self.supports_notify:
-            raise NotSupportedError("psycopg2 cannot wait for NOTIFY, psycopg 3 can")
+            raise NotSupportedError(
+                "Waiting for NOTIFY requires psycopg 3, but psycopg2 is in use."
+            )
         return PostgreSQLListener(self.alias, self.table)
 
     @property
@@ -643,7 +669,7 @@ class PostgreSQL(Database):
         is_told = "isolation_level" in self.connection.settings_dict["OPTIONS"]
         if not is_told and level != "read committed":
             problem = _UNKNOWN_ISOLATION.format(level=level)
-            found.append((problem, "Set OPTIONS['isolation_level'] to the same."))
+            found.append((problem, "Set OPTIONS['isolation_level'] to the server's level."))
         if outbox_settings().wakeup == "notify" and not leads_to_server(self.connection):
             found.append((_POOLED, _UNPOOL))
         return found
@@ -669,12 +695,14 @@ class PostgreSQL(Database):
 
     @contextmanager
     def one_at_a_time(self, name: str) -> Iterator[bool]:
-        # Its namesakes in other schemas, of other tenants for example, are other outboxes.
+        # The lock includes the table's OID, because a table of the same name in another schema,
+        # such as another tenant's, is a different outbox.
         with self.connection.cursor() as cursor:
             cursor.execute("SELECT coalesce(to_regclass(%s)::oid::bigint, 0)", [self.table])
             (oid,) = cursor.fetchone()
-        # The lock of a transaction, on a connection of its own: the lock of a session would outlive its
-        # owner where a pool or a pooler hands the session on. It holds neither rows nor a snapshot.
+        # Use a transaction-level lock on a separate connection. A session-level lock could outlive
+        # its owner if a pool passes the session on. The transaction holds no row locks and no
+        # snapshot.
         with closing(own_connection(self.alias)) as connection:
             connection.set_autocommit(False)
             with connection.cursor() as cursor:
@@ -686,5 +714,5 @@ class PostgreSQL(Database):
             yield mine
 
     def _oid(self) -> str:
-        """SQL of the table's OID, which tells it from its namesakes in other schemas."""
+        """Return SQL for the table's OID, which distinguishes it from tables in other schemas."""
         return f"'{self.table}'::regclass::oid"

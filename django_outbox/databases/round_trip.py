@@ -1,12 +1,12 @@
-"""Several commands in one round trip to PostgreSQL, which plans them once for as long as a session lasts.
+"""Send several statements to PostgreSQL in one round trip, and prepare them once per session.
 
-A claim is a lock, some settings and a statement that takes longer to plan than to run on a few rows. Sent
-together and prepared, it takes 1.6 ms in place of 2.7. psycopg's own prepared statements in a pipeline take
-1.8, pass Django's cursors by, and are not there with psycopg2.
+A claim consists of a lock, some settings and a statement that takes longer to plan than to run on a
+few rows. Sending them together as prepared statements makes the claim faster. psycopg's own
+pipeline mode is slightly slower, bypasses Django's cursors and is not available in psycopg2.
 
-A message of the simple query protocol may hold several commands; outside of a transaction block they are one
-transaction, which the server commits by itself (PostgreSQL's manual, "Multiple Statements in a Simple
-Query").
+One message of the simple query protocol may contain several statements. Outside a transaction
+block, the server runs them as one transaction and commits it (see "Multiple Statements in a Simple
+Query" in PostgreSQL's manual).
 """
 
 from __future__ import annotations
@@ -26,53 +26,61 @@ from django_outbox.databases import compat
 def run_together(
     cursor: CursorWrapper, commands: Sequence[str], params: Sequence[Any]
 ) -> list[tuple[Any, ...]]:
-    """Run the commands one after the other; the rows of the last one. ``params`` are those of all."""
+    """Run the statements in one round trip, and return the rows of the last statement.
+
+    ``params`` contains the parameters of all statements, in order.
+    """
     is_psycopg3 = compat.uses_psycopg3()
     if is_psycopg3:
         # The server binds parameters only for a single command.
         compat.bind_on_client(cursor)
     cursor.execute("; ".join(commands), params)
-    while is_psycopg3 and cursor.nextset():  # psycopg2 has the last result only
+    while is_psycopg3 and cursor.nextset():  # psycopg2 keeps only the last result.
         pass
     rows: list[tuple[Any, ...]] = cursor.fetchall()
     return rows
 
 
 class PreparedStatements:
-    """Which statements the sessions behind the driver's connections know.
+    """A record of the statements that have been prepared on each database connection.
 
-    Only for connections that lead straight to the server: a pooler would hand the next statement to a
-    session that does not know it, and leave the name in one that belongs to somebody else by then.
+    Use this only for direct connections to the server. A connection pooler could send the next
+    statement to a session in which it is not prepared, and would leave prepared statements in
+    sessions that other clients use.
     """
 
     def __init__(self) -> None:
         self._sessions: WeakKeyDictionary[Any, _Session] = WeakKeyDictionary()
 
     def is_new(self, connection: Any) -> bool:
-        """Whether nothing was asked for this connection yet."""
+        """Return whether this object has no record of the connection yet."""
         return connection not in self._sessions
 
     def commands(self, connection: Any, statements: Sequence[str]) -> list[str]:
-        """What to send in place of the statements. Their parameters stay the same, in the same order.
+        """Return the PREPARE and EXECUTE commands to send instead of the statements.
 
-        Call ``mark_prepared`` when all of it has succeeded.
+        The commands take the same parameters in the same order. Call ``mark_prepared()`` after all
+        of them have succeeded.
         """
         session = self._sessions.setdefault(connection, _Session())
         if session.is_given_up:
             return list(statements)
-        if session.new:  # it failed, and nobody knows how far it had come
+        if session.new:  # The last commands failed, so it is unknown which were prepared.
             session.failures += 1
             session.new.clear()
         return [command for sql in statements for command in session.commands(sql)]
 
     def mark_prepared(self, connection: Any) -> None:
-        """The last commands have succeeded: the session has their prepared statements."""
+        """Record that the last commands succeeded, so their statements are now prepared."""
         session = self._sessions[connection]
         session.known |= session.new
         session.new.clear()
 
     def give_up(self, connection: Any) -> bool:
-        """Send statements as they are from now on. False: that was so already."""
+        """Stop preparing statements on this connection.
+
+        Return False if that was already the case.
+        """
         session = self._sessions.setdefault(connection, _Session())
         was_preparing, session.is_given_up = not session.is_given_up, True
         return was_preparing
@@ -95,9 +103,9 @@ class _Session:
 
 @lru_cache(maxsize=256)
 def _as_commands(sql: str, failures: int) -> tuple[str, str, str]:
-    """The statement's name, and the commands that make it known and run it.
+    """Return the name of the prepared statement, its PREPARE command and its EXECUTE command.
 
-    One name is one text, whichever process gave it to a session.
+    The name contains a hash of the SQL, so a name means the same statement in every process.
     """
     name = f"django_outbox_{blake2b(sql.encode(), digest_size=8).hexdigest()}_{failures}"
     first, *rest = sql.split("%s")

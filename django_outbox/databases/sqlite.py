@@ -1,4 +1,7 @@
-"""SQLite, for development and tests: one writer at a time, so that order needs no further lock."""
+"""The outbox's database operations on SQLite, which is meant for development and tests.
+
+SQLite allows only one writer at a time, so claims need no extra lock to keep messages in order.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ from django_outbox.databases.clock import as_stored
 if TYPE_CHECKING:
     from django.db.backends.sqlite3.base import DatabaseWrapper
 
-# The text that Django writes; a time with fewer decimals sorts before its own prolongation.
+# The text format in which Django stores timestamps. A timestamp with fewer decimals sorts before a
+# longer one that starts with the same digits.
 NOW = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
 NOW_PLUS = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW', {seconds})"
 DIALECT = Dialect(
@@ -40,7 +44,7 @@ DIALECT = Dialect(
     seconds_until_due=(
         "max(0.0, round((julianday(available_at) - julianday('NOW')) * 86400.0, 3))"
     ),
-    # SQLite's date functions know no exponents.
+    # SQLite's date functions do not accept numbers with exponents.
     due=NOW_PLUS.format(seconds="printf('%%+.3f seconds', delay)"),
     id_in_list="id IN (SELECT value FROM json_each(%s))",
     indexes_busy_aggregates=True,
@@ -52,8 +56,8 @@ DIALECT = Dialect(
     """,
 )
 
-# One parameter holds all rows, so that their number has no limit. WHERE TRUE tells SQLite's parser
-# that ON CONFLICT belongs to the INSERT and is no join.
+# All rows are passed in one JSON parameter, so SQLite's limit on parameters does not apply. WHERE
+# TRUE tells SQLite's parser that ON CONFLICT belongs to the INSERT and is not a join condition.
 _INSERT = """
 INSERT INTO {table} ({columns}, available_at, status, published_at)
 SELECT {values}, COALESCE(max(json_extract(value, '$.due'), {now}), {due}), {settled}
@@ -62,8 +66,8 @@ ON CONFLICT (message_id) DO NOTHING
 RETURNING message_id, id, available_at, created_at
 """
 
-# Served by the partial index (available_at, id) WHERE status = 'pending'. A single statement takes
-# SQLite's write lock before it reads, whatever the transaction mode.
+# Uses the partial index (available_at, id) WHERE status = 'pending'. Because this is a single
+# statement, it takes SQLite's write lock before it reads, whatever the transaction mode is.
 _CLAIM = """
 UPDATE {table}
 SET {count_attempt}, lease_token = %s, lease_expires_at = {lease_end}, leased_by = %s
@@ -95,12 +99,12 @@ ON CONFLICT (consumer, message_id) DO NOTHING
 RETURNING message_id
 """
 
-#: UPDATE … RETURNING and MATERIALIZED.
+#: The first version of SQLite that supports UPDATE … RETURNING and MATERIALIZED.
 OLDEST = (3, 35, 0)
 
 
 class SQLite(Database):
-    """SQLite 3.35 and later."""
+    """The operations for SQLite 3.35 and later."""
 
     vendor = "sqlite"
 
@@ -180,13 +184,14 @@ class SQLite(Database):
                 yield mine
             return
         with self.connection.cursor() as cursor:
-            cursor.execute("PRAGMA database_list")  # the name in the settings may be a URI
+            cursor.execute("PRAGMA database_list")  # The NAME in the settings may be a URI.
             (_number, _main, path) = cursor.fetchone()
         file = f"{path}-outbox-{name}.lock"
         with closing(sqlite3.connect(file, timeout=0, isolation_level=None)) as lock:
             try:
-                # The lock is SQLite's own on an empty file beside the database: it works between
-                # processes wherever SQLite does, and ends with the process that held it.
+                # Use SQLite's own lock on an empty file next to the database. It works between
+                # processes on every platform that SQLite supports, and is released when its process
+                # ends.
                 lock.execute("BEGIN EXCLUSIVE")
                 mine = True
             except sqlite3.OperationalError:
@@ -212,5 +217,5 @@ def _within_this_process(key: str) -> Iterator[bool]:
 
 
 def _seconds(seconds: float) -> str:
-    """A modifier of SQLite's date functions, which know no exponents."""
+    """Format the seconds as a modifier for SQLite's date functions, which accept no exponents."""
     return f"{seconds:+.3f} seconds"

@@ -1,5 +1,8 @@
-"""The outbox in MongoDB, through django-mongodb-backend: ``INSTALLED_APPS = ["django_outbox", "django_outbox.mongodb"]``.
+"""Support for storing the outbox in MongoDB, through django-mongodb-backend.
 
-The documents have the fields that rows have elsewhere, so Django's ORM reads and changes them through the
-models of django_outbox. What MongoDB cannot do for their tables, this app does: see documents.py.
+To use it, add ``"django_outbox"`` and ``"django_outbox.mongodb"`` to ``INSTALLED_APPS``.
+
+The documents have the same fields as the rows of a SQL database, so the models of django_outbox
+work unchanged. This app adds the features that MongoDB lacks, such as integer ids and default
+values (see documents.py).
 """

@@ -1,4 +1,4 @@
-"""The app: has the collections made, and fills in what an INSERT fills in elsewhere."""
+"""The Django app that creates the MongoDB collections and sets the defaults of new documents."""
 
 from __future__ import annotations
 
@@ -8,15 +8,18 @@ from django.utils.translation import gettext_lazy as _
 
 
 class MongoDBConfig(AppConfig):
-    """``INSTALLED_APPS = ["django_outbox", "django_outbox.mongodb", …]``."""
+    """The configuration of the app ``django_outbox.mongodb``."""
 
     name = "django_outbox.mongodb"
     label = "django_outbox_mongodb"
     verbose_name = _("Transactional outbox in MongoDB")
 
     def ready(self) -> None:
-        """Listen to what happens on databases of MongoDB. Nothing changes on others."""
-        from django_outbox.mongodb import documents, sessions  # they need the models
+        """Install the signal receivers and wrappers for MongoDB.
+
+        Other databases are not affected.
+        """
+        from django_outbox.mongodb import documents, sessions  # They import models.
 
         documents.install()
         sessions.install()

@@ -1,7 +1,8 @@
-"""MongoDB as the outbox sees it: a claim is one transaction, and nobody waits for a lock.
+"""The outbox's database operations on MongoDB.
 
-Where two transactions want to write one document, the second one fails at once with a write conflict, whether
-the first commits or not. So what would wait on other databases is run again here, for as long as it would wait.
+MongoDB transactions do not wait for locks. If two transactions write the same document, the second
+one fails immediately with a write conflict, even if the first one later rolls back. This module
+therefore retries a transaction for as long as a SQL database would wait for the lock.
 """
 
 from __future__ import annotations
@@ -66,33 +67,36 @@ from django_outbox.routing import Ordering
 
 T = TypeVar("T")
 
-#: Seconds for which ``one_at_a_time`` outlasts a process that was killed.
+#: The number of seconds for which a ``one_at_a_time`` lock remains after its process was killed.
 _LOCK_LEASE = 60.0
 
 
 class HeldElsewhere(OperationalError):
-    """Another transaction has written what this one has to write first, and may still be rolled back."""
+    """Raised if another open transaction has written a document that this one needs to write."""
 
     def __init__(self, max_wait: float) -> None:
         super().__init__("Another transaction has written the same document.")
         self.max_wait = max_wait
 
     def has_error_label(self, label: str) -> bool:
-        """As errors of pymongo: the whole transaction may succeed when it is run again."""
+        """Return whether the error has the label, as pymongo's errors do.
+
+        This error always has the label that says that the transaction can be retried.
+        """
         return label == "TransientTransactionError"
 
 
 class HeldByWorker(HeldElsewhere):
-    """The other one is a worker with the same message, or one of its aggregate."""
+    """Raised if another worker is handling the same message, or one of the same aggregate."""
 
 
 class _Thread(threading.local):
-    #: The messages of a block that may have to be taken back.
+    #: The ids of the messages that ``savepoint()`` has to delete if its block raises an exception.
     inserted: list[int] | None = None
 
 
 class MongoDB(Database):
-    """MongoDB 6.0 and later: a replica set, which may have one member, or a sharded cluster."""
+    """The operations for MongoDB 6.0 and later, on a replica set or a sharded cluster."""
 
     vendor = "mongodb"
 
@@ -106,12 +110,13 @@ class MongoDB(Database):
 
     @property
     def dialect(self) -> Dialect:
-        raise NotSupportedError("MongoDB has no SQL.")
+        raise NotSupportedError("MongoDB does not support SQL.")
 
     # Transactions.
 
     atomic_name = (
-        "django_mongodb_backend.transaction.atomic(): Django's own rolls nothing back on MongoDB"
+        "django_mongodb_backend.transaction.atomic() (Django's own atomic() does not roll "
+        "back on MongoDB)"
     )
 
     @property
@@ -121,7 +126,7 @@ class MongoDB(Database):
 
     @property
     def has_transactions(self) -> bool:
-        """Whether the server belongs to a replica set or a sharded cluster. Asks it."""
+        """Ask the server whether it supports transactions. A standalone server does not."""
         with database_errors():
             hello = compat.client_of(self.connection).admin.command("hello")
         return "setName" in hello or hello.get("msg") == "isdbgrid"
@@ -133,12 +138,12 @@ class MongoDB(Database):
 
     def durable(self) -> AbstractContextManager[None]:
         if self.is_in_transaction:
-            raise RuntimeError("A durable transaction cannot be inside of another one.")
+            raise RuntimeError("A durable transaction cannot be nested inside another transaction.")
         return self.atomic()
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
-        # MongoDB has none.
+        # MongoDB has no savepoints, so the inserted messages are deleted if the block fails.
         self._thread.inserted = ids = list[int]()
         try:
             yield
@@ -162,10 +167,11 @@ class MongoDB(Database):
             yield None
 
     def retrying(self, work: Callable[[], T]) -> T:
-        """Run one transaction, and again where it conflicts with another.
+        """Run ``work`` as one transaction, and retry it if it conflicts with another transaction.
 
-        Where it would have to wait for its turn, for as long as it may; else as often as on other databases:
-        a handler has run by then.
+        A conflict for which a SQL database would wait is retried until the lock timeout has passed.
+        Other conflicts are retried only ``TRANSACTION_ATTEMPTS`` times, because each attempt may
+        have run a consumer's handler.
         """
         if self.is_in_transaction:
             return work()
@@ -195,7 +201,7 @@ class MongoDB(Database):
             raise HeldByWorker(max_wait) from error
 
     def refuse_undone(self, effect: str | None) -> None:
-        # The server has ended the transaction in which an error was raised, and says so when it is asked.
+        # The server aborts a transaction after an error. A query reveals whether it has done so.
         try:
             with database_errors():
                 self._collection(STATE).find_one({"_id": "claim"}, session=self._session)
@@ -210,10 +216,10 @@ class MongoDB(Database):
     def loss(self) -> None:
         return None
 
-    # What is written for producers and consumers.
+    # Writes of producers and consumers.
 
     def capture(self, row_ids: Sequence[int]) -> None:
-        log_class(self.alias)  # there is none: it says what to do
+        log_class(self.alias)  # Raises an error, because Debezium is not supported on MongoDB.
 
     capture_again = capture
 
@@ -273,7 +279,7 @@ class MongoDB(Database):
         try:
             with self.lock_timeout(max_wait), database_errors():
                 written = inbox.bulk_write(changes, session=self._session)
-        except IntegrityError as error:  # committed since this transaction began
+        except IntegrityError as error:  # Another worker has committed the row in the meantime.
             raise HeldByWorker(max_wait) from error
         return {ids[position] for position in written.upserted_ids or ()}
 
@@ -319,7 +325,7 @@ class MongoDB(Database):
             }
             changes = {name: {"$literal": value} for name, value in taken.items()}
             self._messages.update_many(which, [{"$set": _COUNT_ATTEMPT | changes}], session=session)
-            # What was written before a column was there has none.
+            # A document that was written before a field was added lacks that field.
             rest = defaults(self._model, self.connection)
             documents = [rest | each for each in self._messages.find(which, session=session)]
         for document in documents:
@@ -328,7 +334,7 @@ class MongoDB(Database):
         return [[document[column] for column in CLAIMED_COLUMNS] for document in documents]
 
     def _take_turn(self) -> datetime:
-        """Have every other claim wait until this transaction has ended. Returns the time."""
+        """Block all other claims until this transaction ends, and return the server's time."""
         try:
             with database_errors():
                 found = self._collection(STATE).find_one_and_update(
@@ -384,7 +390,7 @@ class MongoDB(Database):
             return read_clock(self.alias)
 
     def _claimable(self, limits: Limits) -> Any:
-        """The messages that a claim with these limits may take, apart from due times."""
+        """Return the messages that a claim with these limits may take, ignoring their due times."""
         free = self._queryset.pending().not_leased().filter(kind__in=limits.kinds)
         free = free.filter(selected(limits.topics), selected(limits.reachable))
         if limits.by_priority:
@@ -400,11 +406,11 @@ class MongoDB(Database):
         return free.filter(Q(aggregate_id="") | selected(limits.unordered) | busy.lets_pass)
 
     def blocked(self) -> Fragment:
-        # django-mongodb-backend has Django make SQL of each query, and does not run it.
+        # django-mongodb-backend lets Django compile each query to SQL, but never runs that SQL.
         return EVERYTHING
 
     def blocked_condition(self) -> Q:
-        """The pending messages that order holds back now, as the routes want it."""
+        """Return a filter for messages that wait for an earlier message of their aggregate."""
         routes = outbox_settings().routes
         unordered = routes.topics_by_ordering(Ordering.NONE)
         busy = BusyAggregates.among(
@@ -413,7 +419,7 @@ class MongoDB(Database):
         ordered = Q(status="pending", kind__in=routes.kinds) & ~Q(aggregate_id="")
         return ordered & ~selected(unordered) & ~busy.lets_pass
 
-    # What people ask.
+    # Queries for statistics and searches.
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         # One transaction gives one snapshot. A commit would wait for a majority of the servers.
@@ -475,7 +481,7 @@ class MongoDB(Database):
         return [tuple(each[column] for column in columns) for each in found]
 
     def _aggregate(self, parts: Sequence[QuerySet[Any, Any]], *stages: dict[str, Any]) -> list[Any]:
-        """Run the stages on what the querysets find."""
+        """Run the aggregation stages on the combined results of the querysets."""
         first, *others = map(compat.pipeline_of, parts)
         name = parts[0].model._meta.db_table
         unions = [{"$unionWith": {"coll": name, "pipeline": each}} for each in others]
@@ -484,11 +490,12 @@ class MongoDB(Database):
             pipeline = [*first, *unions, *stages]
             return list(self._collection(name).aggregate(pipeline, session=session))
 
-    # Work that only one may do.
+    # Locks for work that only one process may do at a time.
 
     @contextmanager
     def one_at_a_time(self, name: str) -> Iterator[bool]:
-        # MongoDB has no locks that end with a connection: the lock is a lease, renewed while the work lasts.
+        # MongoDB has no locks that are released when a connection closes. This lock therefore
+        # expires, and a thread renews it while the work is running.
         state, key, token = self._collection(STATE), f"lock {name}", uuid4().hex
         if not _hold(state, key, token):
             yield False
@@ -510,7 +517,7 @@ class MongoDB(Database):
             with suppress(DatabaseError), database_errors():
                 state.delete_one({"_id": key, "token": token})
 
-    # Names.
+    # Shortcuts for the session, the model and the collections.
 
     @property
     def _session(self) -> Any:
@@ -532,14 +539,15 @@ class MongoDB(Database):
         return self.connection.get_collection(name)
 
 
-#: What an inbox row has beside its key, in the order of ``processed_row``.
+#: The fields of an inbox row other than its key, in the order that ``processed_row`` returns.
 _PROCESSED = ("topic", "aggregate_type", "aggregate_id", "sequence")
 
 
 def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str) -> UpdateOne:
-    """Insert the document, unless one has the key: that one stays as it is.
+    """Return an operation that inserts a document unless one with the same key exists.
 
-    Nobody orders these by their ids.
+    An existing document is not changed. The new document gets a random id, because these documents
+    are never ordered by id.
     """
     new = {"$literal": {"id": random.getrandbits(63), **values}}
     merged = {"$mergeObjects": [new, computed, "$$ROOT"]}
@@ -547,7 +555,10 @@ def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str
 
 
 def _within(most: int, sizes: Iterable[tuple[int, int]]) -> list[int]:
-    """The ids of the first messages that are no larger together; of one, whatever its size."""
+    """Return the ids of the first messages whose total size is at most ``most`` bytes.
+
+    The first message is always included, whatever its size.
+    """
     ids: list[int] = []
     total = 0
     for row_id, size in sizes:
@@ -558,7 +569,8 @@ def _within(most: int, sizes: Iterable[tuple[int, int]]) -> list[int]:
     return ids
 
 
-# What a settle writes, as update pipelines. Each sees the document as it was.
+# The update pipelines of claims and settles. Each expression in a stage reads the document as it
+# was before that stage.
 
 _WAS_SETTLED = {"$eq": [{"$ifNull": ["$lease_token", None]}, None]}
 _HAS_UNCOUNTED = {
@@ -572,7 +584,7 @@ _NEW_ATTEMPTS = {
     ],
     "default": 1,
 }
-#: As ``COUNT_ATTEMPT`` in databases/claims.py.
+#: The MongoDB equivalent of ``COUNT_ATTEMPT`` in databases/claims.py.
 _COUNT_ATTEMPT: dict[str, Any] = {
     "attempts": {"$add": ["$attempts", {"$switch": _NEW_ATTEMPTS}]},
     "last_error": {"$cond": [_WAS_SETTLED, "$last_error", SUSPECT]},
@@ -584,7 +596,7 @@ _EXPIRED = [{"$set": {"status": "discarded", "last_error": EXPIRED_REASON, **_LE
 
 
 def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
-    """As ``FAILED`` in databases/claims.py."""
+    """Return the update pipeline that records a failed attempt, like ``FAILED`` in claims.py."""
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
     if message.delay is None:
         changes["status"] = "dead"
@@ -599,7 +611,7 @@ def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
 
 
 def _hold(state: Any, key: str, token: str) -> bool:
-    """Take or renew a lock. False: somebody else has it."""
+    """Acquire or renew a lock. Return False if another process holds it."""
     is_free = {"$lte": [{"$ifNull": ["$until", "$$NOW"]}, "$$NOW"]}
     is_mine = {"$or": [is_free, {"$eq": ["$token", token]}]}
     until = {"$add": ["$$NOW", round(_LOCK_LEASE * 1000)]}

@@ -1,7 +1,8 @@
-"""Documents in the place of rows: their collections and indexes, and what MongoDB does not fill in.
+"""Store this package's models as MongoDB documents, and create their collections and indexes.
 
-A document has a member for each column of its model, so querysets work on it. MongoDB gives neither numbers
-as ids, nor defaults, nor the time of its own clock to an INSERT.
+A document has one field for each column of its model, so querysets work on it. Unlike a SQL
+database, MongoDB does not give a new document an integer id, default values or the current time.
+This module sets them.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from django_outbox.databases.indexes import VendorIndex
 from django_outbox.mongodb import compat
 from django_outbox.mongodb.sessions import database_errors, durable_write_concern
 
-#: The apps whose models stand in MongoDB as documents of ours.
+#: The apps whose collections this module manages.
 APPS = ("django_outbox", "django_outbox.encryption")
-#: Holds the last message's number, and whose turn it is.
+#: The collection that stores the last message id and the locks.
 STATE = "django_outbox_state"
 
 
@@ -66,7 +67,7 @@ def _collection_names() -> frozenset[str]:
 
 
 def make_collections(sender: AppConfig, using: str, **kwargs: Any) -> None:
-    """Make the app's collections and indexes where they are missing (Django's ``post_migrate``)."""
+    """Create the app's missing collections and indexes. This is a ``post_migrate`` receiver."""
     connection: Any = connections[using]
     if connection.vendor != "mongodb":
         return
@@ -74,7 +75,8 @@ def make_collections(sender: AppConfig, using: str, **kwargs: Any) -> None:
         database = connection.database
         known = set(database.list_collection_names())
         names = {model._meta.db_table: list(_indexes(model)) for model in sender.get_models()}
-        # An INSERT in a transaction would have to make them, and conflict with others that do.
+        # Otherwise the first insert would create the collection in its transaction, and conflict
+        # with other transactions that do the same.
         for name in {STATE, *names} - known:
             database.create_collection(name)
         for name, indexes in names.items():
@@ -100,7 +102,8 @@ def _indexes(model: type[Model]) -> Iterator[IndexModel]:
         if isinstance(constraint, UniqueConstraint):
             yield _index(model, constraint.name, constraint.fields, unique=True)
     for index in meta.indexes:
-        # As on MySQL: MongoDB's planner uses a partial index for few of the conditions that Django writes.
+        # Use the same full indexes as on MySQL, because MongoDB can use a partial index for only a
+        # few of the filters that Django generates.
         fields = index.mysql_fields if isinstance(index, VendorIndex) else index.fields
         if fields:
             yield _index(model, index.name, fields)
@@ -115,22 +118,26 @@ def _index(model: Any, name: str, fields: Any, *, unique: bool = False) -> Index
 
 
 class Numbers(NamedTuple):
-    """What new messages get from the server: their ids, one after the other, and the time."""
+    """The first id of a range of consecutive new message ids, and the server's current time."""
 
     first: int
     now: datetime
 
 
 def take_numbers(connection: Any, count: int) -> Numbers:
-    """The next ids of messages. Not part of the transaction that is open, which conflicts with no other by it.
+    """Reserve ``count`` consecutive message ids.
 
-    They go up like those of a sequence, so who has seen a change that was committed gets a later one than its
-    events have. And they stay ahead of the cluster's clock, in microseconds: a server that takes over after a
-    crash may not know the last ones, and is seconds later.
+    The ids are reserved outside the open transaction, so that transactions do not conflict over the
+    counter. Ids increase like those of a SQL sequence. A transaction that has seen a committed
+    change therefore gets higher ids than the events of that change.
+
+    The counter never falls behind the cluster's clock in microseconds. After a crash, the new
+    primary may not know the latest ids, but its clock is seconds ahead, so it does not reuse them.
     """
     clock = {"$multiply": [{"$tsSecond": "$$CLUSTER_TIME"}, 1_000_000]}
     last = {"$add": [{"$max": ["$last", clock]}, count]}
-    # The clock makes up for the majority, which would take milliseconds to agree.
+    # Do not wait milliseconds for a majority of the servers. The clock already prevents the reuse
+    # of ids after a failover.
     state = connection.get_collection(STATE, write_concern=WriteConcern(w=1))
     found = state.find_one_and_update(
         {"_id": "messages"},
@@ -142,7 +149,7 @@ def take_numbers(connection: Any, count: int) -> Numbers:
 
 
 def defaults(model: Any, connection: Any) -> dict[str, Any]:
-    """What an INSERT fills in elsewhere, by column, as it is stored; without ids and times."""
+    """Return the stored default value of each column, except for the id and the timestamps."""
     return {
         field.column: field.get_db_prep_save(_default(field), connection)
         for field in model._meta.local_concrete_fields
@@ -158,11 +165,11 @@ def _default(field: Any) -> Any:
     return None
 
 
-# What the ORM saves.
+# Signal receivers for instances that are saved through the ORM.
 
 
 def fill_in(sender: type[Model], instance: Any, using: str, **kwargs: Any) -> None:
-    """Give a new instance its id, and the values that only the database could know (``pre_save``)."""
+    """Set the id and the database defaults of a new instance. This is a ``pre_save`` receiver."""
     connection: Any = connections[using]
     if connection.vendor != "mongodb" or not instance._state.adding:
         return
@@ -182,14 +189,17 @@ def fill_in(sender: type[Model], instance: Any, using: str, **kwargs: Any) -> No
 
 
 def keep_id(sender: type[Model], instance: Any, **kwargs: Any) -> None:
-    """Take back what Django has taken for the instance's id: the document's own (``post_save``)."""
+    """Restore the instance's integer id, which Django has replaced with MongoDB's ``_id``.
+
+    This is a ``post_save`` receiver.
+    """
     instance.pk = vars(instance._state).pop("outbox_id", instance.pk)
 
 
 def _computed(
     model: type[Model], expressions: Mapping[str, Any], connection: Any
 ) -> dict[str, Any]:
-    """The values of the expressions, none of which looks at a document."""
+    """Evaluate the expressions on the server. They must not refer to fields of a document."""
     members = {
         name: compat.expression_of(model, expression, connection)
         for name, expression in expressions.items()

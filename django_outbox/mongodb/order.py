@@ -1,7 +1,8 @@
-"""The claim's rule of order as conditions of querysets: databases/claims.py has it as SQL, and says why.
+"""Queryset filters that keep the messages of each aggregate in order on MongoDB.
 
-What an aggregate waits for is read first and stands in the condition as values: MongoDB would join a subquery
-to every message that waits.
+databases/claims.py explains the ordering rule and implements it in SQL. Here, the messages that
+block an aggregate are read first and passed to the filter as values, because MongoDB would run a
+subquery again for every pending message.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ EVERYTHING = ~NOTHING
 
 
 def selected(selection: TopicSelection) -> Q:
-    """The messages whose topic is in the selection: the first rule that matches decides."""
+    """Return a filter for the messages whose topic is in the selection.
+
+    The first rule of the selection that matches a topic decides.
+    """
     found = EVERYTHING if selection.default else NOTHING
     for pattern, is_chosen in reversed(selection.rules):
         matches = Q(topic__regex=pattern_regex(pattern))
@@ -32,11 +36,15 @@ def selected(selection: TopicSelection) -> Q:
 
 @dataclass(frozen=True, slots=True)
 class BusyAggregates:
-    """Aggregates that have a message which was tried, or a dead one that blocks, and the first of each."""
+    """The aggregates whose later messages must wait, each with the id of the blocking message.
+
+    An aggregate is busy if it has a pending message that was already attempted, or a dead message
+    whose route blocks later messages.
+    """
 
     heads: dict[tuple[str, str], int] = field(default_factory=dict)
     unroutable: dict[tuple[str, str, str], int] = field(default_factory=dict)
-    """With their topic, which is all that an unroutable message holds back."""
+    """The first unroutable message per aggregate and topic. It blocks only its own topic."""
 
     @classmethod
     def among(
@@ -47,7 +55,7 @@ class BusyAggregates:
         *,
         unroutable_apart: bool,
     ) -> BusyAggregates:
-        """Those of the messages, which are a queryset."""
+        """Find the busy aggregates in the queryset ``messages``."""
         busy = cls()
         ordered = messages.exclude(aggregate_id="")
         dead = set()
@@ -75,7 +83,7 @@ class BusyAggregates:
 
     @property
     def lets_pass(self) -> Q:
-        """Of the messages of ordered aggregates, those that need not wait."""
+        """Return a filter for the ordered messages that do not have to wait for an earlier one."""
         first = Q(attempts__gt=0, id__in=[*self.heads.values(), *self.unroutable.values()])
         return first | (Q(attempts=0) & ~self._of_these)
 

@@ -17,7 +17,7 @@ from django_outbox.databases.errors import is_unknown_commit
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mongodb import compat
 
-#: What a server says that is no member of a replica set.
+#: The error code with which a standalone server refuses a transaction.
 _ILLEGAL_OPERATION = 20
 _DUPLICATE_KEY = 11000
 #: A commit whose result is unknown is sent at most this many times, and not again after this many seconds.
@@ -29,20 +29,21 @@ _TRANSACTION_READ_CONCERNS = (None, "local", "majority", "snapshot")
 
 @contextmanager
 def database_errors() -> Iterator[None]:
-    """Raise what pymongo raises as django-mongodb-backend does for querysets."""
+    """Convert pymongo's errors to Django's, as django-mongodb-backend does for querysets."""
     try:
         yield
     except PyMongoError as error:
         if getattr(error, "code", None) == _ILLEGAL_OPERATION:
             raise ImproperlyConfiguredOutbox(NO_TRANSACTIONS) from error
         raise (IntegrityError if _is_duplicate(error) else DatabaseError) from error
-    except BSONError as error:  # a document that is too large, for example
+    except BSONError as error:  # For example, a document is too large.
         raise DataError from error
 
 
 NO_TRANSACTIONS = (
-    "This MongoDB server has no transactions, because it is no member of a replica set. One server can be a"
-    " replica set by itself: start mongod with --replSet rs0, and run rs.initiate() once in mongosh."
+    "This MongoDB server does not support transactions, because it is not a member of a "
+    "replica set. To create a single-member replica set, start mongod with --replSet rs0, "
+    "and run rs.initiate() once in mongosh."
 )
 
 

@@ -1,7 +1,9 @@
-"""Blind indexes in documents: MongoDB has no generated columns, so what writes a value writes its tag.
+"""Blind indexes for encrypted fields on MongoDB.
 
-Both go in one operation on one document, and cannot differ. Django hands no generated field to a backend, and sends
-no signal for ``update`` or ``bulk_create``: so this wraps the methods by which django-mongodb-backend writes.
+MongoDB has no generated columns, so each write of an encrypted value must also write its blind
+index tag. Both are written in one operation on one document, so they always agree. Django does not
+pass generated fields to a backend, and sends no signal for ``update()`` or ``bulk_create()``. This
+module therefore wraps the write methods of django-mongodb-backend.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ def install() -> None:
 
 
 class _Inserted:
-    """An encrypted field that hands the backend no expression: its refusal would print the values in it."""
+    """A wrapper for an encrypted field that never passes an expression to the backend.
+
+    The backend would reject the expression with an error that shows the plaintext values in it.
+    """
 
     def __init__(self, field: EncryptedField) -> None:
         self._field = field
@@ -59,7 +64,8 @@ def _insert(
     ids = insert(compiler, documents, returning_fields)
     if not (fields and returning_fields):
         return ids
-    # The backend answers with ids, whatever was asked for. pymongo has put them into the documents too.
+    # The backend returns only ids, whichever fields were requested. pymongo has also added the ids
+    # to the documents, so all values can be read from there.
     return [
         tuple(_returned(field, each, compiler.connection) for field in returning_fields)
         for each in documents
@@ -67,7 +73,10 @@ def _insert(
 
 
 def _returned(field: Any, document: dict[str, Any], connection: Any) -> Any:
-    """What the instance gets. Since 6.0 Django asks for fields that were given an expression too."""
+    """Return the value to set on the instance after an insert.
+
+    Since version 6.0, Django also requests the fields that were assigned an expression.
+    """
     stored = document.get(field.column)
     if isinstance(field, EncryptedField):
         return field.from_db_value(stored, None, connection)
@@ -79,8 +88,8 @@ def _tag_in(stored: str | None) -> str | None:
 
 
 def _update(compiler: Any, update: Any, criteria: Any, pipeline: Any) -> Any:
-    __traceback_hide__ = True  # The criteria may hold a value that is not sealed yet.
-    if isinstance(pipeline, dict):  # With Queryable Encryption: plain values, and no stages.
+    __traceback_hide__ = True  # The criteria may contain a plaintext value.
+    if isinstance(pipeline, dict):  # Queryable Encryption passes values instead of stages.
         values = pipeline["$set"]
         for field in compat.updated_fields(compiler):
             if index := _index_of(field):
@@ -93,7 +102,7 @@ def _update(compiler: Any, update: Any, criteria: Any, pipeline: Any) -> Any:
 
 def _add_field(editor: Any, add_field: Any, model: Any, field: Any) -> None:
     add_field(editor, model, field)
-    if isinstance(field, BlindIndexField):  # Values may have tags from an index that was removed.
+    if isinstance(field, BlindIndexField):  # Values may have tags from an earlier index.
         _tag_all(editor, field)
 
 
@@ -115,5 +124,5 @@ def _tag_all(editor: Any, index: BlindIndexField) -> None:
 
 
 def _tagging(index: Any, connection: Any) -> dict[str, Any]:
-    """The stage of an update that computes what other databases generate the column by."""
+    """Return the update stage that computes the blind index tag from the encrypted value."""
     return {"$set": {index.column: compat.expression_of(index.model, index.expression, connection)}}

@@ -233,7 +233,7 @@ def test_an_isolation_that_django_does_not_know_of_is_reported(database, run_che
     assert reported() == []
     del options["isolation_level"]
     (message,) = reported()
-    assert "at repeatable read" in message
+    assert "repeatable read" in message
 
 
 @pytest.mark.parametrize("database", ["mysql"], indirect=True)
@@ -242,4 +242,4 @@ def test_a_server_that_a_relay_cannot_work_with_is_reported(database, run_checks
     variables = "SELECT 'log_bin', 'ON' UNION SELECT 'binlog_format', 'STATEMENT' UNION SELECT 'wsrep_on', 'ON'"
     monkeypatch.setattr("django_outbox.databases.mysql._VARIABLES", variables)
     found = [m.msg for m in run_checks(databases=["default"]) if m.id == "django_outbox.W014"]
-    assert ["binary log" in found[0], "Galera" in found[1]] == [True, True]
+    assert ["binlog_format" in found[0], "Galera" in found[1]] == [True, True]

@@ -142,7 +142,7 @@ def test_a_publisher_that_cannot_be_imported_is_reported(outbox_settings, run_ch
 
 @pytest.mark.parametrize(
     ("name", "what"),
-    [("NoPublisher", "lacks probe, close, check"), ("function_publisher", "no publisher")],
+    [("NoPublisher", "lacks probe, close, check"), ("function_publisher", "function_publisher")],
 )
 def test_a_class_that_is_no_publisher_is_reported(name, what, outbox_settings, run_checks):
     outbox_settings(PUBLISHERS=publishers(f"{__name__}.{name}"))

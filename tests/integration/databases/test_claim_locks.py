@@ -262,7 +262,7 @@ def test_a_claim_gives_up_on_a_claim_that_never_ends(
         assert database.claim(LIMITS, "second") is None
     finally:
         holder.set()
-    assert "Nothing was claimed for 1 s" in caplog.text
+    assert "claim_waits" in [getattr(record, "event", None) for record in caplog.records]
     until(lambda: database.claim(LIMITS, "second") is not None)
 
 

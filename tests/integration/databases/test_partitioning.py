@@ -343,7 +343,7 @@ def test_a_month_waits_where_a_long_transaction_uses_the_table(months, outbox_se
     wait_for(go, "the transaction is open")
     assert prune().partitions == 0
     assert name in names(months)
-    assert "has to wait: the table is in use by a long transaction" in caplog.text
+    assert "partition_waits" in [getattr(record, "event", None) for record in caplog.records]
     done.set()
     reading.result()
     assert prune().partitions == 1
@@ -365,7 +365,7 @@ def test_a_foreign_key_to_the_outbox_is_refused_before_anything_is_changed(datab
 def test_a_migration_that_does_not_depend_on_the_outbox_is_told_so(database):
     with (
         connection.schema_editor(collect_sql=True) as editor,
-        pytest.raises(ValueError, match="let the migration depend on the latest one"),
+        pytest.raises(ValueError, match=r"PartitionOutbox.*django_outbox"),
     ):
         PartitionOutbox().database_forwards("shop", editor, ProjectState(), ProjectState())
 
