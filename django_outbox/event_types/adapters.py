@@ -1,8 +1,8 @@
-"""Event types that are defined by a class instead of a JSON Schema: pydantic, msgspec, dataclasses.
+"""Support for event types defined as pydantic models, msgspec Structs or dataclasses.
 
-The library that makes the schema of a class also writes its instances: what is stored has the form that
-the schema names, and the class reads it back. None of the libraries is needed; each is used only where
-a project's own class comes from it.
+The library that generates a class's schema also serialises its instances. The stored payload
+therefore matches the schema, and the class can read it back. Both libraries are optional. Each is
+imported only if one of the project's classes needs it.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django_outbox.event_types.schemas import Schema, escape_step
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields, mark_meant_by
 
-#: Put into the schema of a pydantic secret, and taken out again.
+#: A temporary keyword that identifies pydantic secrets while the schema is generated.
 _MARKER = "x-django-outbox-secret"
 
 _IsProtected = Callable[[str], bool]
-"""Whether the member at a JSON pointer travels sealed, or not at all."""
+"""A function that returns whether the field at a JSON pointer is encrypted or forbidden."""
 
 
 class _PydanticModel(Protocol):
@@ -50,7 +50,10 @@ EventInstance: TypeAlias = _PydanticModel | _MsgspecStruct | _Dataclass
 
 
 class UnreadablePayload(ValueError):
-    """A class refuses a payload. ``field`` is untrusted: it may be a key that the payload chose."""
+    """Raised if a class rejects a payload.
+
+    Do not trust ``field``, because it may be a key that comes from the payload.
+    """
 
     def __init__(self, field: str) -> None:
         super().__init__()
@@ -58,36 +61,39 @@ class UnreadablePayload(ValueError):
 
 
 class _Library(Protocol):
-    """Reads classes, and writes and reads their instances."""
+    """The interface to a library that generates schemas and converts instances to and from JSON."""
 
     name: str
     how_to_mark: str
 
     def schema(self, kind: Any) -> Schema:
-        """The JSON Schema of the type's values as they are written."""
+        """Return the JSON Schema for the serialised values of a type."""
 
     def write(self, payload: Any, is_protected: _IsProtected) -> Any:
-        """The instance as JSON-like Python."""
+        """Convert an instance to JSON-compatible Python objects."""
 
     def read(self, kind: Any, text: str) -> Any:
         """Return the instance that the JSON text describes, or raise ``UnreadablePayload``."""
 
 
 def schema_of(definition: type[Any]) -> Schema:
-    """The JSON Schema of a class's payloads. Raises ``ValueError`` where none can be made."""
+    """Return the JSON Schema of a class, or raise ``ValueError`` if none can be generated."""
     return definition.schema if has_schema(definition) else _read(definition)[1]
 
 
 def has_schema(definition: type[Any]) -> bool:
-    """Whether the class holds a JSON Schema itself."""
+    """Return whether the class defines a JSON Schema in its ``schema`` attribute."""
     return isinstance(getattr(definition, "schema", None), dict)
 
 
 def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> Any:
-    """The payload as JSON-like Python objects, where it is an instance of such a class.
+    """Convert a pydantic model, msgspec Struct or dataclass instance to JSON-compatible objects.
 
-    Pydantic's secrets are written with their values, and only where ``is_protected`` says that these
-    stay secret. Raises ``ValueError`` for what cannot be written; it names the member, never a value.
+    Any other payload is returned unchanged. The real value of a pydantic secret is written, but
+    only if ``is_protected`` returns true for its field.
+
+    :raises ValueError: If the payload cannot be serialised. The error names the field, but never
+        includes its value.
     """
     __traceback_hide__ = True
     kind: Any = type(payload)
@@ -99,7 +105,8 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
     except _UnprotectedSecret as error:
         reason = str(error)
     except Exception as error:
-        # Whatever a library or a serializer of the project's raises may quote the value.
+        # An exception from a library or a custom serializer may contain the value, so report only
+        # the exception's type.
         reason = f"{_unwritable(write, payload)} cannot be written ({type(error).__name__})."
         if isinstance(error, UnicodeDecodeError):
             reason += (
@@ -138,7 +145,7 @@ def _refuse_one_way_fields(kind: type[Any]) -> None:
     if decorators and any(
         each.info.mode != "after" for each in decorators.model_validators.values()
     ):
-        return  # The project's own validator decides what is read.
+        return  # A custom validator decides which fields are read.
     if decorators and decorators.computed_fields and config.get("extra") == "forbid":
         raise ValueError(
             f'{kind.__name__} writes computed fields, which extra="forbid" refuses when they are read.'
@@ -166,17 +173,18 @@ def _classes_within(kind: Any, seen: set[Any]) -> Iterator[type[Any]]:
 
 @cache
 def field_values(root: Any) -> Callable[[Any], list[Any]]:
-    """Return a function that lists the values written of an instance within a ``root`` payload.
+    """Return a function that lists the serialised field values of an object in a ``root`` payload.
 
-    It leaves out every value that might not be written as it is, so it can be used for a lower bound of the size.
+    The function omits every value that serialisation might change, so its result can be used to
+    compute a lower bound of the payload's size.
     """
     declared: set[type[Any]] = set()
-    with suppress(NameError, TypeError):  # Beside a schema, annotations need not be resolvable.
+    with suppress(NameError, TypeError):  # A class with a schema may have unresolvable type hints.
         declared.update(_classes_within(root, set()))
 
     @cache
     def names_of(kind: Any) -> tuple[str, ...]:
-        # Of an instance of a subclass, pydantic writes only the fields of the declared class.
+        # For an instance of a subclass, pydantic writes only the fields of the declared class.
         known = (base for base in kind.__mro__ if base in declared and _plain_fields(base))
         return _plain_fields(next(known, kind))
 
@@ -184,7 +192,7 @@ def field_values(root: Any) -> Callable[[Any], list[Any]]:
 
 
 def _plain_fields(kind: type[Any]) -> tuple[str, ...]:
-    """Return the fields that are always written, and not by a serializer of the project's."""
+    """Return the fields that are always serialised and that have no custom serializer."""
     if not (_is_pydantic(kind) or _is_msgspec(kind) or dataclasses.is_dataclass(kind)):
         return ()
     decorators = getattr(kind, "__pydantic_decorators__", None)
@@ -215,7 +223,7 @@ def _changes_writing(annotation: Any) -> bool:
 
 
 class _UnprotectedSecret(ValueError):
-    """A pydantic secret is in a member that is not sealed."""
+    """Raised if a pydantic secret is in a field that would not be encrypted."""
 
 
 @cache
@@ -229,12 +237,12 @@ def _writer(kind: Any) -> Callable[[Any, _IsProtected], Any] | None:
     try:
         return _read(kind)[0].write
     except ValueError:
-        # The class is no registered event type: the topic's schema validates the payload.
+        # The class cannot be an event type, so the topic's schema validates the payload.
         return lambda payload, _: dataclasses.asdict(payload)
 
 
 def _read(definition: Any) -> tuple[_Library, Schema]:
-    """The first library that can read the class and all of its marks, and the schema that it makes."""
+    """Return the first library that supports the class and its annotations, and its schema."""
     reasons = []
     for library in _libraries(definition):
         try:
@@ -310,7 +318,7 @@ class _Msgspec:
         __traceback_hide__ = True
         import msgspec
 
-        # Decimals are left to the encoder, which refuses those that are no numbers.
+        # Pass decimals on to the JSON encoder, which rejects NaN and infinity.
         return msgspec.to_builtins(
             payload, str_keys=True, builtin_types=(Decimal,), enc_hook=_as_django_writes
         )
@@ -327,7 +335,7 @@ class _Msgspec:
         raise UnreadablePayload(path[1] if path else "")
 
 
-#: What msgspec writes as the name of a member.
+#: The types that msgspec can write as the keys of a JSON object.
 _MSGSPEC_KEY_TYPES = frozenset(
     {
         *("AnyType", "StrType", "IntType", "FloatType", "DecimalType", "BytesType", "UUIDType"),
@@ -338,7 +346,7 @@ _MSGSPEC_KEY_TYPES = frozenset(
 
 
 def _types_within(found: Any, seen: set[int]) -> Iterator[Any]:
-    """Every type that a type consists of, as ``msgspec.inspect`` describes them."""
+    """Yield this ``msgspec.inspect`` type and every type nested in it."""
     if isinstance(found, tuple):
         for each in found:
             yield from _types_within(each, seen)
@@ -351,7 +359,7 @@ def _types_within(found: Any, seen: set[int]) -> Iterator[Any]:
 
 
 def _as_django_writes(value: Any) -> Any:
-    """Subclasses of plain types, and lazy texts, which msgspec does not know."""
+    """Convert values that msgspec does not support, such as lazy strings, as Django does."""
     __traceback_hide__ = True
     return json.loads(json.dumps(value, cls=DjangoJSONEncoder))
 
@@ -361,7 +369,7 @@ class _Pydantic:
     how_to_mark = 'pydantic.Field(json_schema_extra={"x-gdpr-sensitive": True})'
 
     def schema(self, kind: Any) -> Schema:
-        """Members that are secret by their type are marked, whether the class says so or not."""
+        """Return the schema, in which fields with a secret type are marked as personal."""
         from pydantic import TypeAdapter
 
         make = kind.model_json_schema if _is_pydantic(kind) else TypeAdapter(kind).json_schema
@@ -372,7 +380,7 @@ class _Pydantic:
         return made
 
     def write(self, payload: Any, is_protected: _IsProtected) -> Any:
-        """With the values of secrets, of which pydantic writes a mask."""
+        """Serialise the instance, writing each secret's real value instead of pydantic's mask."""
         __traceback_hide__ = True
         kind = type(payload)
         config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
@@ -394,10 +402,10 @@ class _Pydantic:
 
 @cache
 def _secret_finder() -> type[Any]:
-    """Pydantic's schema generator, which puts a marker on ``SecretStr`` and its like.
+    """Return a pydantic schema generator that flags ``SecretStr`` and other secret types.
 
-    They are known by how they write themselves. Where a serializer of the project's stands in that
-    place, the project has said what is written.
+    Secrets are recognised by their serialisation function. A secret with a custom serializer is not
+    flagged, because that serializer decides what is written.
     """
     from pydantic import Secret, SecretStr, TypeAdapter
     from pydantic.json_schema import GenerateJsonSchema
@@ -414,12 +422,12 @@ def _secret_finder() -> type[Any]:
             return {**made, _MARKER: True} if writer(schema) in writers else made
 
         def enum_schema(self, schema: Any) -> Any:
-            """A flag may be several of its members at once."""
+            """Describe a ``Flag`` enum as an integer, because its members can be combined."""
             is_flag = issubclass(schema["cls"], enum.Flag)
             return {"type": "integer"} if is_flag else super().enum_schema(schema)
 
         def dict_schema(self, schema: Any) -> Any:
-            """Names of members are text, also where an enum of numbers gives them."""
+            """Describe keys as strings, even if they come from an enum of numbers."""
             made = super().dict_schema(schema)
             names = made.get("propertyNames", {})
             if "$ref" in names:
@@ -450,14 +458,14 @@ def _mark_secrets(schema: Any, pointer: str) -> None:
 
 
 class _SecretWriter:
-    """Writes a value as pydantic does, but for its secrets."""
+    """A serialiser that works like pydantic's, except that it writes the values of secrets."""
 
     def __init__(self, is_protected: _IsProtected, bytes_as: Any) -> None:
         self._is_protected = is_protected
         self._bytes_as = bytes_as
 
     def written(self, value: Any, pointer: str) -> Any:
-        """The value as JSON-like Python."""
+        """Convert the value to JSON-compatible Python objects."""
         __traceback_hide__ = True
         if isinstance(value, bytes):
             from pydantic_core import to_jsonable_python
@@ -465,25 +473,27 @@ class _SecretWriter:
             return to_jsonable_python(value, bytes_mode=self._bytes_as)
         kind: Any = type(value)
         adapter = _type_adapter(kind)
-        # A warning would show the value. What is wrong with it the schema says as well.
+        # Turn off warnings because they would include the value. Schema validation reports the same
+        # problems.
         options = {"by_alias": True, "warnings": False}
         shown = adapter.dump_python(value, mode="json", **options)
         try:
             clear = adapter.dump_python(value, **options)
         except TypeError:
-            # Models in a set: here they are dictionaries, which no set can hold.
+            # This happens for a set of models: pydantic converts them to dicts, which a set cannot
+            # contain.
             if _MASK in str(shown) or _has_secrets(kind):
                 raise
             return shown
         return self._reveal(shown, clear, pointer)
 
     def _reveal(self, shown: Any, clear: Any, pointer: str) -> Any:
-        """``shown``, with the value of each secret that ``clear`` has at the same place."""
+        """Return ``shown`` with each masked secret replaced by its value from ``clear``."""
         __traceback_hide__ = True
         if _is_secret(clear):
             value = clear.get_secret_value()
             if shown not in (_MASK if value else "", str(clear)):
-                return shown  # A serializer of the project's says what is written.
+                return shown  # A custom serializer produced this value.
             if not self._is_protected(pointer):
                 raise _UnprotectedSecret(_UNPROTECTED)
             return self.written(value, pointer)
@@ -503,7 +513,7 @@ class _SecretWriter:
         return shown
 
 
-#: What pydantic writes for a secret that is not empty.
+#: The mask that pydantic writes for a non-empty secret.
 _MASK = "**********"
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _UNPROTECTED = (
@@ -538,11 +548,11 @@ def _type_adapter(kind: Any) -> Any:
     return TypeAdapter(kind)
 
 
-# Values that pydantic would not read back from what is stored.
+# Detection of values that pydantic can serialise but cannot read back.
 
-#: Nodes of its core schemas in which a function of the project's says what is read.
+#: The types of pydantic core schema nodes in which a custom validator reads the value.
 _READ_BY_FUNCTION = frozenset({"function-before", "function-plain", "function-wrap"})
-#: Nodes whose values are no text, and so no name of a member.
+#: The types of nodes whose values are not strings and so cannot be keys of a JSON object.
 _NOT_KEY_TYPES = frozenset(
     {
         *("call", "dataclass", "dict", "frozenset", "list", "model", "named-tuple", "none", "set"),
@@ -552,7 +562,10 @@ _NOT_KEY_TYPES = frozenset(
 
 
 def _check_round_trip(definition: Any) -> None:
-    """Raise for the first member whose values do not come back. Of enums and literals each value is tried."""
+    """Raise ``ValueError`` for the first field that pydantic cannot read back from JSON.
+
+    For enums and literals, every possible value is tested.
+    """
     definitions: dict[str, Any] = {}
     seen: set[tuple[str, bool]] = set()
 
@@ -593,7 +606,7 @@ def _check_round_trip(definition: Any) -> None:
 
 
 def _lost_values(node: dict[str, Any], *, is_name: bool) -> Iterator[Any]:
-    """The values of an enum or a literal that pydantic writes and does not read back."""
+    """Yield the values of an enum or literal that pydantic cannot read back from JSON."""
     from pydantic_core import SchemaSerializer, SchemaValidator
 
     schema: Any = {"type": "dict", "keys_schema": node} if is_name else node
@@ -606,7 +619,7 @@ def _lost_values(node: dict[str, Any], *, is_name: bool) -> Iterator[Any]:
         yield value
 
 
-# Marks that the library which reads the class does not carry into the schema.
+# Detection of x-gdpr annotations that the library does not copy into the generated schema.
 
 
 def _refuse_lost_marks(definition: type[Any], library: _Library) -> None:
@@ -621,8 +634,8 @@ def _refuse_lost_marks(definition: type[Any], library: _Library) -> None:
 
 
 def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -> None:
-    """Raise ``ValueError`` for a member that is marked in the class, and not in the ``schema`` that it holds."""
-    with suppress(NameError):  # Beside a schema, the annotations need not be resolvable.
+    """Raise ``ValueError`` if a field has an x-gdpr annotation that the class's ``schema`` lacks."""
+    with suppress(NameError):  # A class with a schema may have unresolvable type hints.
         for member in _unmarked_members(definition, fields):
             raise ValueError(
                 f"the mark of {member} is not in the class's 'schema'. Write it there."
@@ -630,7 +643,10 @@ def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -
 
 
 def unprotected_member(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
-    """A member of a written instance that its own class marks and that would travel readable; empty: none."""
+    """Return the path of a field that its class marks but that would be sent in plaintext.
+
+    Return an empty string if there is no such field.
+    """
     __traceback_hide__ = True
     fields = _fields_of(kind)
     marked = (member for mark in Mark for member in fields.members(tree, mark)) if fields else ()
@@ -642,11 +658,15 @@ def _fields_of(kind: Any) -> SensitiveFields | None:
     try:
         return SensitiveFields(schema_of(kind))
     except ValueError:
-        return None  # It could be no event type: the topic's schema alone decides.
+        return None  # The class cannot be an event type, so only the topic's schema applies.
 
 
 def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
-    """Pydantic drops the marks within a type whose schema a serializer or an annotation replaces."""
+    """Raise ``ValueError`` if pydantic drops an x-gdpr annotation from the schema.
+
+    Pydantic does so when a serializer or another annotation replaces the schema of the type that
+    contains the annotation.
+    """
     seen.add(kind)
     if not (marked := _marked_members(kind)):
         return
@@ -654,7 +674,9 @@ def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
         schema = _type_adapter(kind).json_schema(by_alias=False, mode="serialization")
         fields = SensitiveFields(schema)
     except Exception:
-        return  # Marked as a whole, or without a schema by itself: the payload's schema decides.
+        # The type is marked as a whole or has no schema of its own, so the payload's schema
+        # applies.
+        return
     for member in _unmarked_members(kind, fields):
         raise ValueError(
             f"the mark of {member} does not reach the schema: a serializer, WithJsonSchema or SkipJsonSchema"
@@ -669,15 +691,18 @@ def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
 
 
 def _unmarked_members(kind: type[Any], fields: SensitiveFields) -> list[str]:
-    """The members that have a mark in the class, and none in its schema."""
+    """Return the fields that have an x-gdpr annotation in the class but not in its schema."""
     in_schema = fields.marked_steps()
     if in_schema - {name for name, _, _ in _members(kind)}:
-        return []  # Marked members are written under other names, or by position.
+        return []  # The marked fields are serialised under other names, or by position.
     return [f"{kind.__name__}.{name}" for name in _marked_members(kind) if name not in in_schema]
 
 
 def _marked_members(kind: type[Any]) -> dict[str, Any]:
-    """The types of the members that are written and have a mark: of their own, or else within their type."""
+    """Return the type of each serialised field that has an x-gdpr annotation, by field name.
+
+    An annotation on the field itself takes precedence over annotations inside its type.
+    """
     found = {}
     for name, declared, extras in _members(kind):
         own = [*extras, *getattr(declared, "__metadata__", ())]
@@ -690,7 +715,11 @@ def _marked_members(kind: type[Any]) -> dict[str, Any]:
 
 
 def _marks_in(annotations: Iterable[Any]) -> Iterator[tuple[str, bool]]:
-    """For each mark: the library that carries it into a schema, and whether it is anything but False."""
+    """Yield a pair for each x-gdpr keyword in these annotations.
+
+    The pair holds the name of the library that copies the keyword into a schema, and whether the
+    keyword's value is anything other than False.
+    """
     for annotation in annotations:
         for carrier, keywords in _keywords_of(annotation):
             for key, value in keywords.items():
@@ -699,7 +728,11 @@ def _marks_in(annotations: Iterable[Any]) -> Iterator[tuple[str, bool]]:
 
 
 def _keywords_of(annotation: Any) -> Iterator[tuple[str, Mapping[Any, Any]]]:
-    """What somebody may take for keywords of the schema, and the library that makes them such."""
+    """Yield the parts of an annotation that may be intended as schema keywords.
+
+    Each part is paired with the name of the library that copies it into a schema. The name is empty
+    if no library does.
+    """
     if isinstance(annotation, str) and annotation[:1] in "xX":
         yield "", {annotation: True}
     elif isinstance(annotation, Mapping):
@@ -711,14 +744,15 @@ def _keywords_of(annotation: Any) -> Iterator[tuple[str, Mapping[Any, Any]]]:
         keywords = getattr(annotation, name, None)
         if callable(keywords):
             made: dict[str, Any] = {}
-            with suppress(Exception):  # It may need more than an empty schema.
+            with suppress(Exception):  # The function may fail on an empty schema.
                 keywords(made)
             keywords = made
         if isinstance(keywords, Mapping):
             yield carrier, keywords
 
 
-#: Attributes of annotations: pydantic's Field and WithJsonSchema, msgspec's Meta.
+#: The attributes in which pydantic's Field and WithJsonSchema and msgspec's Meta store schema
+#: keywords, and the library that reads each attribute.
 _CARRIERS = {
     "json_schema_extra": "pydantic",
     "json_schema": "pydantic",
@@ -728,7 +762,7 @@ _CARRIERS = {
 
 
 def _annotations(kind: Any, member: str, seen: set[Any]) -> Iterator[tuple[str, Any]]:
-    """Everything that is annotated to a type or within it, with the name of its member."""
+    """Yield a (field name, annotation) pair for each annotation on a type or nested in it."""
     for part in _parts(kind, set()):
         if not isinstance(part, type):
             yield member, part
@@ -742,7 +776,7 @@ def _annotations(kind: Any, member: str, seen: set[Any]) -> Iterator[tuple[str, 
 
 
 def _parts(kind: Any, aliases: set[int]) -> Iterator[Any]:
-    """The classes and annotations that a type is written with."""
+    """Yield the classes and annotations that appear in a type expression."""
     origin = typing.get_origin(kind)
     inner = [origin, *typing.get_args(kind)] if origin is not None else []
     if origin is ClassVar or origin is typing.Literal:
@@ -752,7 +786,8 @@ def _parts(kind: Any, aliases: set[int]) -> Iterator[Any]:
         inner = [kind.__origin__]
     elif isinstance(kind, type):
         yield kind
-    elif origin is None and id(kind) not in aliases:  # type X = …, which may mention X, and NewType
+    elif origin is None and id(kind) not in aliases:
+        # Handle NewType and type aliases. An alias may refer to itself.
         aliases.add(id(kind))
         inner = [
             getattr(kind, name) for name in ("__value__", "__supertype__") if hasattr(kind, name)
@@ -766,7 +801,7 @@ _TRAITS = ("__total__", "_field_defaults", "__attrs_attrs__")
 
 
 def _members(kind: type[Any]) -> Iterator[tuple[str, Any, Iterable[Any]]]:
-    """The members that a class declares: name, type, and what is said of them beside the type."""
+    """Yield the name, type and metadata of each field that a class declares."""
     fields = getattr(kind, "__pydantic_fields__", None)
     if fields is not None:
         for name, field in fields.items():
@@ -785,21 +820,25 @@ def _members(kind: type[Any]) -> Iterator[tuple[str, Any, Iterable[Any]]]:
 
 
 def _hints(kind: type[Any]) -> dict[str, Any]:
-    # A class that mentions itself is decorated before its module knows it.
+    # The decorator runs before the class is defined in its module, so supply the name for a class
+    # that refers to itself.
     return typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
 
 
-# The member that is at fault.
+# Helpers that find the field to name in an error message.
 
 
 def _summary(error: Exception) -> str:
-    """The line of a library's error that says what is wrong: the first, or the last of a list of advice."""
+    """Return the line of a library's error message that describes the problem.
+
+    That is the first line, or the last line if the first one introduces a list.
+    """
     first, _, more = str(error).partition("\n")
     return more.rpartition("\n")[2] if first.endswith(":") else first
 
 
 def _unreadable(library: _Library, definition: type[Any]) -> str:
-    """The member whose type the library cannot read, for the error; else the class."""
+    """Return the name of the field whose type the library rejects, or else the class name."""
     with suppress(Exception):
         for name, declared, _ in _members(definition):
             try:
@@ -810,7 +849,7 @@ def _unreadable(library: _Library, definition: type[Any]) -> str:
 
 
 def _unwritable(write: Callable[[Any, _IsProtected], Any], payload: Any) -> str:
-    """The member whose value cannot be written, for the error; else the class."""
+    """Return the name of the field that cannot be serialised, or else the class name."""
     __traceback_hide__ = True
     with suppress(Exception):
         for name, _, _ in _members(type(payload)):

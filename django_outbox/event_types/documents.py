@@ -1,4 +1,4 @@
-"""Event types for other teams: the AsyncAPI document, and which changes of a schema break somebody."""
+"""Generate the AsyncAPI document for the event types, and detect breaking schema changes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from django_outbox.event_types.sensitive_fields import ANCHORS, REFERENCES, Mark
 
 _JSON_SCHEMA = "application/schema+json;version=draft-2020-12"
 
-#: The CloudEvents attributes and extensions that travel as headers (docs/reference/wire-format.md).
+#: The CloudEvents attributes and extensions that are sent as headers (see
+#: docs/reference/wire-format.md).
 _HEADERS: Mapping[str, Any] = {
     "type": "object",
     "required": ["ce-specversion", "ce-id", "ce-source", "ce-type", "ce-time"],
@@ -43,9 +44,10 @@ _HEADERS: Mapping[str, Any] = {
 def asyncapi_document(
     event_types: list[EventType], *, title: str, version: str, exchange: str = ""
 ) -> dict[str, Any]:
-    """The document, as JSON-like Python. ``exchange``: the topic exchange for the AMQP bindings.
+    """Return the AsyncAPI document for the event types, as JSON-compatible Python objects.
 
-    Payload schemas show members as they travel: a personal member is its sealed wrapper.
+    ``exchange`` is the topic exchange to name in the AMQP bindings. The payload schemas describe
+    messages as they are sent, so each personal field appears in its encrypted form.
     """
     channels: dict[str, Any] = {}
     operations: dict[str, Any] = {}
@@ -74,7 +76,7 @@ def asyncapi_document(
 
 
 def _key(topic: str) -> str:
-    """The topic with the characters that AsyncAPI allows in keys, so that references need no escapes."""
+    """Return the topic as an AsyncAPI key, replacing the characters that keys cannot contain."""
     return re.sub(r"[^A-Za-z0-9._-]", lambda found: f"_{ord(found[0]):x}_", topic)
 
 
@@ -112,9 +114,11 @@ def _message(event_type: EventType, pointer: str) -> dict[str, Any]:
 
 
 def _embedded(schema: Schema, pointer: str) -> dict[str, Any]:
-    """The schema for this place in a document: its references begin at the document's root.
+    """Return a copy of the schema that can be embedded at ``pointer`` in a larger document.
 
-    It loses its ``$id``, from which they would begin anew, and its anchors, which another may have too.
+    References are rewritten to start at the document's root. ``$id`` is removed because it would
+    change how they resolve. Anchors are removed because another schema in the document may use the
+    same names.
     """
     made = deepcopy(dict(schema))
     nodes = [(where, node) for where, node, is_named in schema_objects(made) if not is_named]
@@ -134,7 +138,7 @@ def _embedded(schema: Schema, pointer: str) -> dict[str, Any]:
 
 
 def wire_schema(event_type: EventType) -> dict[str, Any]:
-    """The payload's schema as it travels, with the wrapper in place of each personal member."""
+    """Return the schema of the payload as it is sent, with each personal field encrypted."""
     sealed = {
         **SEALED_MEMBER,
         "description": "Sealed: a JWE (RFC 7516), A256KW and A256GCM, of the member's JSON.",
@@ -143,24 +147,25 @@ def wire_schema(event_type: EventType) -> dict[str, Any]:
     return event_type.sensitive_fields.wire_schema(sealed)
 
 
-# Which changes of a published schema break somebody.
+# Detection of breaking changes to a published schema.
 #
-# The rule is strict on purpose: messages of the old schema may still wait in queues while consumers of
-# the old schema may still read new ones, so a version that has been published may only gain optional
-# members where others were allowed anyway, and texts for people. Everything else is a new version.
+# The rule is deliberately strict. Old messages may still be in queues, and old consumers may still
+# receive new messages. A published version may therefore change in only two ways: its documentation
+# may change, and it may gain optional fields if it already allowed unknown fields. Any other change
+# needs a new version.
 
-#: Keywords that say nothing about which payloads are valid.
+#: Keywords that do not affect which payloads are valid.
 _ANNOTATIONS = frozenset(
     {"title", "description", "examples", "default", "$comment", "deprecated", "$id", "$schema"}
 )
-#: Keywords that hold named schemas.
+#: Keywords whose value maps names to schemas.
 _NAMED = frozenset({"properties", "patternProperties", "$defs", "dependentSchemas"})
 
 Snapshot = Mapping[str, Mapping[str, Any]]
 
 
 def snapshot(event_types: list[EventType]) -> dict[str, dict[str, Any]]:
-    """The schemas of all event types as plain JSON: topic -> version -> schema. To be committed."""
+    """Return the schemas by topic and version, as JSON data to keep in version control."""
     taken: dict[str, dict[str, Any]] = {}
     for event_type in event_types:
         taken.setdefault(event_type.topic, {})[str(event_type.version)] = dict(event_type.schema)
@@ -168,7 +173,7 @@ def snapshot(event_types: list[EventType]) -> dict[str, dict[str, Any]]:
 
 
 def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
-    """What changed between two snapshots in a way that breaks a producer, a consumer or a queue."""
+    """Return the changes between two snapshots that break producers, consumers or messages."""
     found: list[str] = []
     for topic, versions in sorted(old.items()):
         for version, schema in sorted(versions.items()):
@@ -182,9 +187,10 @@ def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
 
 
 def incompatibilities(copies: Snapshot, published: Snapshot) -> list[str]:
-    """Where the schemas that another service published are incompatible with their copies here.
+    """Return the incompatibilities between another service's schemas and the local copies.
 
-    Topics that are not in both are left out: each service has some of its own.
+    Topics that appear in only one of the snapshots are ignored, because each service also has
+    topics of its own.
     """
     found: list[str] = []
     for topic in sorted(copies.keys() & published.keys()):

@@ -1,7 +1,8 @@
-"""What a received payload goes through before a handler sees it: checked, opened, checked, upcast.
+"""Validate, decrypt and upcast a received payload before a handler gets it.
 
-The structure is checked as it travelled, before anything is opened; the values are checked after. Members
-stay sealed for a consumer that asks for it, and where the key of another service is missing.
+The payload's structure is validated before decryption, and its values are validated afterwards.
+Fields stay encrypted if the consumer asks for that, or if they were encrypted with another
+service's key that this service does not have.
 """
 
 from __future__ import annotations
@@ -35,19 +36,24 @@ from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
 
-#: Errors that no retry mends, unlike a missing or disabled key.
+#: Errors that a retry cannot fix. A missing or disabled key is not among them, because the key can
+#: be added or enabled later.
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
-#: Has the form of a sealed member.
+#: A dummy value that has the form of an encrypted field.
 _ANY_SEALED = wrap("x.x.x.x.x")
 
 
 def read_message(message: Message, *, open_sealed: bool = True) -> Message:
-    """The message with its payload checked, opened and brought to the newest registered version.
+    """Return the message with its payload validated, decrypted and upcast.
 
-    A topic without event types comes back as it is, but for what another service has sealed.
+    If the topic has no event type, the payload is unchanged, except that fields encrypted by
+    another service are decrypted if possible.
 
-    Raises ``UnknownSchemaVersion``, ``InvalidReceivedPayload`` or ``MalformedMessage`` for a message that no
-    retry can mend, and ``UnknownKey`` or ``KeyDisabled`` where a key of this service is missing.
+    :raises UnknownSchemaVersion: If this service cannot read the message's schema version.
+    :raises InvalidReceivedPayload: If the payload fails validation or can never be decrypted.
+    :raises MalformedMessage: If the body is not valid JSON.
+    :raises UnknownKey: If one of this service's own keys is missing.
+    :raises KeyDisabled: If one of this service's own keys is disabled.
     """
     __traceback_hide__ = True
     newest = latest_version(message.topic)
@@ -74,10 +80,12 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
 
 
 def _read_undescribed(message: Message) -> Message:
-    """Read a message without an event type. Members that another service sealed are found by their wrapper.
+    """Read a message whose topic has no event type.
 
-    Only a key that was exported for the topic opens it. The service's own keyring may be the other's too, and a
-    handler that keeps whatever comes would keep personal members in clear.
+    Fields that another service encrypted are recognised by their ``$jwe`` wrapper. They are
+    decrypted only with a key that was exported for this topic. This service's own keyring is not
+    used: both services may share it, and a handler that stores every message it receives would then
+    store personal data in plaintext.
     """
     __traceback_hide__ = True
     other_source = _other_source(message)
@@ -88,7 +96,7 @@ def _read_undescribed(message: Message) -> Message:
     try:
         is_open = open_members(sealed_members(payload), None, topic, event_id, other_source)
     except DecryptionFailed:
-        return message  # No schema says that it is a member of ours, and that it has to open.
+        return message  # Without a schema, nothing says that this field must be decryptable.
     text = json.dumps(payload, ensure_ascii=False) if topic_keys(topic) else message.body
     return _with_body(message, text, message.schema_version, stays_sealed=not is_open)
 
@@ -102,11 +110,11 @@ def _with_body(message: Message, text: str, version: int, *, stays_sealed: bool)
 
 
 class PartlySealedMessage(Message):
-    """Another service's message with members whose key is missing here."""
+    """A message from another service with fields that this service has no key to decrypt."""
 
     @cached_property
     def payload(self) -> Any:
-        """The payload, with a ``SealedMember`` for each that could not be opened."""
+        """The payload, with a ``SealedMember`` for each field that could not be decrypted."""
         payload = read_json(self.body)
         for member in sealed_members(payload):
             member.replace(SealedMember(member.value[WRAPPER], self.topic, self.source))
@@ -114,7 +122,7 @@ class PartlySealedMessage(Message):
 
 
 def _other_source(message: Message) -> str:
-    """The other service that sent the message; empty for one of this service, or of nobody."""
+    """Return the message's source if it is another service, or else an empty string."""
     return "" if message.source in ("/", outbox_settings().source) else message.source
 
 
@@ -144,7 +152,7 @@ def _check_and_open(received: EventType, message: Message, payload: Any, open_se
         if not open_members(members, ring, message.topic, message.canonical_event_id, other_source):
             return False
     except _PERMANENT_ERRORS as error:
-        # The error's own text names places and keys, never values.
+        # The error's text contains only field paths and key ids, never values.
         reason = f"{type(error).__name__}: {error}"
         raise InvalidReceivedPayload(message.topic, received.version, reason) from None
     _refuse(message, received.version, received.clear.violations(payload))
@@ -160,7 +168,8 @@ def _check(message: Message, version: int, payload: Any, *, opened: bool) -> Non
     if opened:
         _refuse(message, version, reached.clear.violations(payload))
         return
-    # Beside members that are sealed an upcaster may have put personal ones of its own, in clear.
+    # An upcaster may have added plaintext personal fields next to the encrypted ones. Replace all
+    # of them with a dummy encrypted value before validating.
     payload = deepcopy(payload)
     for member in reached.sensitive_fields.members(payload, Mark.SENSITIVE):
         member.replace(_ANY_SEALED)

@@ -1,8 +1,9 @@
-"""JSON Schemas of payloads (2020-12), compiled once. Errors say what the schema asks for, never the payload's value.
+"""Compile JSON Schemas (draft 2020-12) and validate payloads against them.
 
-The validator's own texts quote the instance, so they are thrown away: only the path, the keyword
-and its value in the schema are kept. A path can hold a value as well (an object keyed by e-mail address), so a step that the
-schema does not name is shown as ``*``.
+Errors describe what the schema requires and never include a value from the payload. The validator's
+own messages quote the payload, so only the path, the keyword and the keyword's value in the schema
+are kept. A path can also contain data, for example if an object is keyed by email address. Any path
+segment that the schema does not name is therefore shown as ``*``.
 """
 
 from __future__ import annotations
@@ -21,25 +22,26 @@ import jsonschema_rs
 
 Schema = Mapping[str, Any]
 
-#: How many violations are listed; one is enough to refuse a payload.
+#: The maximum number of violations to report.
 _LISTED = 5
-#: How many characters of a schema's value are shown.
+#: The maximum number of characters of a schema value to show in an error.
 _SHOWN = 200
-#: The details of the validator's errors that come from the schema. All others may come from the payload.
+#: The details of a validation error that come from the schema. All other details may contain
+#: payload data.
 _OF_THE_SCHEMA = ("options", "expected_value", "types", "limit", "multiple_of", "pattern", "format")
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One rule that a payload breaks: where (a JSON pointer, RFC 6901) and the schema's keyword.
+    """A schema rule that a payload violates, given as a JSON pointer and a schema keyword.
 
-    For ``required`` the pointer leads to the member that is missing.
+    For the keyword ``required``, the pointer refers to the missing field.
     """
 
     pointer: str
     keyword: str
     expected: str = field(default="", compare=False)
-    """What the schema says under the keyword: the allowed values, the limit or the pattern."""
+    """The keyword's value in the schema, such as the allowed values, a limit or a pattern."""
 
     def __str__(self) -> str:
         if self.keyword == "required":
@@ -48,7 +50,7 @@ class Violation:
         return f"{self.pointer or '(the whole payload)'} breaks '{self.keyword}'{expected}"
 
 
-#: Half of a surrogate pair somewhere, or hundreds of levels.
+#: The violation for a payload that contains an unpaired surrogate or is nested too deeply.
 _UNREADABLE = Violation("", "Unicode or depth")
 
 
@@ -68,8 +70,8 @@ def _is_date_time(text: str) -> bool:
     return text[10:11] in ("T", "t") and _TIME.fullmatch(text, 11) is not None
 
 
-#: What pydantic and msgspec write under these names, beside what RFC 3339 has: times without an
-#: offset, and durations with a sign or a fraction.
+#: Format checks that accept what pydantic and msgspec write. In addition to RFC 3339, they allow
+#: times without an offset, and durations with a sign or a fraction.
 FORMATS_OF_MODELS: Mapping[str, Callable[[str], bool]] = {
     "date-time": _is_date_time,
     "time": lambda text: _TIME.fullmatch(text) is not None,
@@ -78,10 +80,12 @@ FORMATS_OF_MODELS: Mapping[str, Callable[[str], bool]] = {
 
 
 class CompiledSchema:
-    """A schema ready to validate many payloads. Safe to share between threads.
+    """A compiled JSON Schema that validates payloads. It is thread-safe.
 
-    ``formats`` replace the validator's own reading of their names. Raises ``ValueError`` for what is no
-    valid schema, or refers to another document: nothing is ever fetched.
+    :param schema: The JSON Schema.
+    :param formats: Functions that replace the validator's built-in format checks, by format name.
+    :raises ValueError: If the schema is invalid or refers to another document. Other documents are
+        never fetched.
     """
 
     def __init__(
@@ -101,12 +105,12 @@ class CompiledSchema:
             raise ValueError(f"a $ref of the schema cannot be resolved: {error}") from None
 
     def violations(self, payload: Any) -> list[Violation]:
-        """The rules that the payload breaks, at most five; empty where it is valid."""
+        """Return up to five rules that the payload violates, or an empty list if it is valid."""
         __traceback_hide__ = True
         try:
             return [] if self._validator.is_valid(payload) else self._found(payload)
         except ValueError:
-            # Python takes for JSON what the validator cannot even look at.
+            # Python's json module accepts some values that the validator cannot process.
             return [_UNREADABLE]
 
     def _found(self, payload: Any) -> list[Violation]:
@@ -155,10 +159,11 @@ def _as_json(value: Any) -> str:
 
 
 def name_matches(pattern: str, name: str) -> bool:
-    """Whether the regular expression of a schema is found anywhere in the member's name.
+    """Return whether a schema's regular expression matches anywhere in a field name.
 
-    As the validator reads it. Python reads ``\\s``, ``\\D`` and ``$`` otherwise, and a member that the
-    validator lets through under a marked pattern must not escape the mark.
+    This uses the validator's regex engine, because Python interprets ``\\s``, ``\\D`` and ``$``
+    differently. Otherwise a field could match a pattern that is marked as personal during
+    validation, but still be left unencrypted.
     """
     return _pattern(pattern).is_valid(name)
 
@@ -175,28 +180,28 @@ def _shown_pointer(instance_path: Iterable[str | int], schema_path: Iterable[str
 
 
 def local_reference(reference: str, schema: Schema) -> str:
-    """A ``$ref`` of the schema as a fragment, decoded, where it leads to the schema itself by its ``$id``."""
+    """Return the decoded ``$ref``, reduced to a fragment if it uses the schema's own ``$id``."""
     own = str(schema.get("$id", "")).partition("#")[0]
     return unquote(urljoin(own, reference).removeprefix(own)) or "#"
 
 
 def escape_step(step: str) -> str:
-    """One member name as a step of a JSON pointer (RFC 6901, section 3)."""
+    """Escape a field name for use as a segment of a JSON pointer (RFC 6901, section 3)."""
     return step.replace("~", "~0").replace("/", "~1")
 
 
 def unescape_step(step: str) -> str:
-    """A step of a JSON pointer as the member name it stands for (RFC 6901, section 4)."""
+    """Convert a segment of a JSON pointer to a field name (RFC 6901, section 4)."""
     return step.replace("~1", "/").replace("~0", "~")
 
 
 def position_of(step: str) -> int | None:
-    """The array index that a step of a JSON pointer is (RFC 6901, section 4); None if it is none."""
+    """Convert a segment of a JSON pointer to an array index, or return None if it is not one."""
     return int(step) if step.isascii() and step.isdecimal() else None
 
 
 def member_at(payload: Any, pointer: str) -> Any:
-    """What stands at the JSON pointer (RFC 6901); None where nothing does."""
+    """Return the value at a JSON pointer (RFC 6901), or None if the path does not exist."""
     __traceback_hide__ = True
     found = payload
     for step in pointer.split("/")[1:]:

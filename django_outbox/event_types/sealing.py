@@ -1,7 +1,7 @@
-"""Seal the personal members of a payload, open or mask them, and tag it for support's search.
+"""Encrypt, decrypt and mask the personal fields of a payload, and compute its index tag.
 
-The schema's marks alone decide which members are personal. Each is sealed for its place: a member moved to
-another message, topic or path does not open.
+Only the schema's annotations determine which fields are personal. Each encrypted value is bound to
+its message, topic and path, so it cannot be decrypted if it is copied elsewhere.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).enco
 
 
 def seal_members(event_type: EventType, payload: Any, message_id: UUID, using: str) -> None:
-    """Replace every sensitive member that is present by its sealed form, in place.
+    """Encrypt every personal field in the payload, modifying the payload in place.
 
-    Raises what the keyring raises where it cannot be used on this database.
+    If the keyring cannot be used with this database, the keyring's exception is raised.
     """
     __traceback_hide__ = True
     ring = keyring()
@@ -73,15 +73,17 @@ def open_members(
     message_id: UUID | str,
     other_source: str = "",
 ) -> bool:
-    """Replace each of these members by what it holds, in its payload. Returns whether all are open.
+    """Decrypt these fields in place, and return whether all of them were decrypted.
 
-    Keys are those of the ring, and those that another service exported for the topic.
-    ``other_source``: which other service sent the event, if one did. Members whose key is missing here stay
-    sealed then, each as a ``SealedMember``.
+    The keys come from ``ring`` and from the keys that another service exported for the topic. If
+    another service sent the event, pass its name as ``other_source``. A field whose key is
+    unavailable is then replaced with a ``SealedMember`` instead of causing an error.
 
-    Raises ``PlaintextFound`` for a member that is not sealed, ``DecryptionFailed`` for one
-    that is damaged or was sealed for another place, and ``UnknownKey``, ``KeyDisabled`` or
-    ``KeyDestroyed``.
+    :raises PlaintextFound: If a field is not encrypted.
+    :raises DecryptionFailed: If a field is corrupt or belongs to another message, topic or path.
+    :raises UnknownKey: If a field's key is missing.
+    :raises KeyDisabled: If a field's key is disabled.
+    :raises KeyDestroyed: If a field's key was destroyed.
     """
     __traceback_hide__ = True
     exported = topic_keys(topic)
@@ -102,7 +104,8 @@ def open_members(
                 topic_keys=exported,
             )
         except EncryptionError as error:
-            # Of another service's key only the id is known: one that was given up here may have the same.
+            # Only the id of the other service's key is known. A local key that was disabled or
+            # destroyed may have the same id by coincidence.
             if other_source and isinstance(error, UnknownKey | KeyDisabled | KeyDestroyed):
                 member.replace(SealedMember(sealed[WRAPPER], topic, other_source))
                 are_open = False
@@ -117,9 +120,10 @@ def open_members(
 
 
 def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
-    """Every sealed member, whatever a schema says of its place, so also where its event type is gone.
+    """Yield every encrypted field in the payload.
 
-    ``pointer`` is where ``payload`` itself stands.
+    This does not use a schema, so it also works after the event type has been removed. ``pointer``
+    is the JSON pointer of ``payload`` itself.
     """
     __traceback_hide__ = True
     steps: Iterable[tuple[Any, Any]] = ()
@@ -136,7 +140,7 @@ def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
 
 
 def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
-    """Whether the member was sealed for another event, under a key that this service cannot use."""
+    """Return whether the field was encrypted for another event, with a key unavailable here."""
     __traceback_hide__ = True
     token = member.value[WRAPPER]
     try:
@@ -146,25 +150,25 @@ def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
         ring = keyring_if_configured()
         open_member(token, keyring=ring, topic_keys=topic_keys(place["topic"]), **place)
     except (UnknownKey, KeyDisabled, KeyDestroyed):
-        return True  # A key that was given up here may have the same id.
+        return True  # A disabled or destroyed local key may have the same id.
     except EncryptionError:
         return False
     return False
 
 
-# The keyed tag by which support finds a person's messages without reading any.
+# The index tag lets support staff find a person's messages without decrypting any of them.
 #
-# HMAC-SHA256 of the normalised value under the index keyring (docs/reference/encryption.md), the same
-# for every topic, so that one question finds the messages of all. Without the key a tag says nothing but
-# that two messages name the same person.
+# The tag is the HMAC-SHA256 of the normalised value, computed with the index keyring (see
+# docs/reference/encryption.md). A value has the same tag in every topic, so one query searches all
+# topics. Without the key, tags reveal only that two messages refer to the same person.
 
 _CONTEXT = "django_outbox.outboxmessage.index_tag"
 
 
 def tag_of(event_type: EventType, payload: Any, using: str) -> str:
-    """The tag of the member that ``index_by`` names, in a payload that is not sealed; empty: none.
+    """Return the index tag of a plaintext payload, or an empty string if it has no indexed value.
 
-    Raises what the index keyring raises where it cannot be used on this database.
+    If the index keyring cannot be used with this database, the keyring's exception is raised.
     """
     __traceback_hide__ = True
     text = indexed_text(event_type, payload)
@@ -181,17 +185,17 @@ def indexed_text(event_type: EventType, payload: Any) -> str:
 
 
 def tag_under(key: Key, value: str, normalisers: tuple[str, ...]) -> str:
-    """Return the value's tag under this key, or an empty string if the normalisers leave nothing of it."""
+    """Return the value's tag for this key, or an empty string if the normalised value is empty."""
     __traceback_hide__ = True
     normalised = normalise(value, normalisers)
     return f"{key.kid}:{blind_tag(key.secret, _CONTEXT, normalised)}" if normalised else ""
 
 
-# A payload as people may see it: without its personal members.
+# Helpers that hide personal fields before a payload is displayed.
 
 
 def masked_payload(topic: str, payload: Any) -> Any:
-    """A copy with ``MASK`` in place of everything personal."""
+    """Return a copy of the payload in which each personal field is replaced with ``MASK``."""
     __traceback_hide__ = True
     holder = [deepcopy(payload)]
     for member in personal_members(topic, holder):
@@ -200,13 +204,17 @@ def masked_payload(topic: str, payload: Any) -> Any:
 
 
 def hide_arguments(topic: str, payload: Any) -> None:
-    """Take the arguments out of the call of a Django task: nobody is shown them."""
+    """Remove the arguments from a Django task's payload, because they are never displayed."""
     if topic.startswith(f"{DJANGO_TASKS}.") and isinstance(payload, dict):
         payload.pop("arguments", None)
 
 
 def personal_members(topic: str, holder: list[Any]) -> list[Member]:
-    """What any version of the topic marks in the payload ``holder[0]``, or is sealed: outermost members only."""
+    """Return the fields of the payload ``holder[0]`` that must not be displayed.
+
+    These are the fields that are encrypted, or that any version of the topic marks as personal or
+    forbidden. Fields nested inside such a field are not listed separately.
+    """
     __traceback_hide__ = True
     if is_wrapper(holder[0]):
         return [Member("", holder, 0)]

@@ -1,9 +1,11 @@
-"""Which members of a payload its schema marks as personal or forbidden.
+"""Find the fields of a payload that its schema marks as personal or forbidden.
 
-The path of a member decides, never what its value looks like. Marks inside ``allOf``, ``anyOf``, ``oneOf``
-and ``if``/``then``/``else`` count whichever branch a payload takes: rather one member sealed too many than
-one too few. A mark that could not be acted upon is refused at registration, and so is a member that one
-branch marks and another describes without the mark.
+A field is encrypted whenever the schema marks it, whatever its value is. Annotations inside
+``allOf``, ``anyOf``, ``oneOf`` and ``if``/``then``/``else`` apply no matter which branch the
+payload matches, because encrypting too many fields is safer than encrypting too few.
+
+Registration fails if an annotation would have no effect, or if one branch marks a field and another
+branch describes the same field without the annotation.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from django_outbox.event_types.schemas import (
 
 
 class Mark(StrEnum):
-    """The schema keywords that make a member sensitive or forbidden."""
+    """The schema keywords that mark a field as personal or forbidden."""
 
     SENSITIVE = "x-gdpr-sensitive"
     FORBIDDEN = "x-gdpr-forbidden"
@@ -36,48 +38,49 @@ class Mark(StrEnum):
 
 @dataclass(slots=True)
 class Member:
-    """A member that is present in a payload."""
+    """A reference to one field or array item in a payload."""
 
     pointer: str = field(repr=False)
     container: Any = field(repr=False)
     key: str | int = field(repr=False)
     shown: str = "*"
-    """The pointer for errors and logs: a name that the schema does not give is ``*``."""
+    """The pointer to show in errors and logs. Names that the schema does not declare are ``*``."""
     is_secret: bool = False
-    """Whether the schema describes a pydantic secret there."""
+    """Whether the schema describes this field as a pydantic secret."""
 
     @property
     def value(self) -> Any:
-        """The member's value."""
+        """The field's value."""
         return self.container[self.key]
 
     def place(self, topic: str, message_id: UUID | str) -> dict[str, Any]:
-        """The topic, message id and pointer that the member is bound to, as arguments of ``open_member``."""
+        """Return the topic, message id and pointer as keyword arguments for ``open_member``."""
         return {"topic": topic, "message_id": str(message_id), "pointer": self.pointer}
 
     def replace(self, value: Any) -> None:
-        """Replace the member's value in its payload."""
+        """Replace the field's value in its payload."""
         self.container[self.key] = value
 
 
-# The keywords of JSON Schema 2020-12 that hold schemas, by what these describe.
+# The JSON Schema 2020-12 keywords that contain subschemas, grouped by what those describe.
 
 _CONDITIONS = ("if", "then", "else")
-#: The value that the schema around them describes.
+#: Keywords whose subschemas describe the same value as the enclosing schema.
 _OF_THE_VALUE = ("allOf", "anyOf", "oneOf", *_CONDITIONS, "dependentSchemas")
-#: The members that neither ``properties`` nor ``patternProperties`` name.
+#: Keywords for the fields that match neither ``properties`` nor ``patternProperties``.
 _OF_OTHER_MEMBERS = ("additionalProperties", "unevaluatedProperties")
-#: The items behind those that ``prefixItems`` describe.
+#: Keywords for the array items that follow the items described by ``prefixItems``.
 _OF_OTHER_ITEMS = ("items", "unevaluatedItems")
 _OF_ANYTHING = (
     *_OF_THE_VALUE,
     *("properties", "patternProperties", *_OF_OTHER_MEMBERS),
     *("prefixItems", *_OF_OTHER_ITEMS),
 )
-#: In a document of one resource, as ours are, a dynamic reference has one anchor it can lead to.
+#: A nested ``$id`` is not allowed, so a dynamic reference has only one possible target and can be
+#: treated like ``$ref``.
 REFERENCES = ("$ref", "$dynamicRef")
 ANCHORS = ("$anchor", "$dynamicAnchor")
-#: Keywords whose object has names of members or definitions for keys, and no keywords.
+#: Keywords whose value is an object keyed by field or definition names, not by keywords.
 _NAMED = frozenset(
     {
         "$defs",
@@ -88,9 +91,9 @@ _NAMED = frozenset(
         "properties",
     }
 )
-#: Keywords that quote payloads.
+#: Keywords whose value is payload data rather than a schema.
 _QUOTING = frozenset({"const", "default", "enum", "examples"})
-#: Keywords that may depend on a sealed value: the wire schema leaves them out.
+#: Keywords that may depend on an encrypted value. The schema of the sent payload omits them.
 _OF_VALUES = frozenset({"not", "contains", "minContains", "maxContains"})
 
 
@@ -101,12 +104,16 @@ def _subschemas(schema: Schema, keywords: Iterable[str]) -> Iterator[Any]:
             yield from held
         elif keyword in _NAMED and held is not None:
             yield from held.values()
-        elif isinstance(held, Mapping):  # true and false describe nothing
+        elif isinstance(held, Mapping):
+            # The boolean schemas true and false cannot contain annotations.
             yield held
 
 
 class SensitiveFields:
-    """The marked members of one schema. Raises ``ValueError`` for a mark that cannot be acted upon."""
+    """The fields that one schema marks as personal or forbidden.
+
+    :raises ValueError: If the schema has an x-gdpr annotation that would have no effect.
+    """
 
     def __init__(self, schema: Schema) -> None:
         self._schema: Schema = _copied(schema)
@@ -122,12 +129,12 @@ class SensitiveFields:
         self._refuse_half_marked()
 
     def members(self, payload: Any, mark: Mark) -> Iterator[Member]:
-        """The marked members that are present, outermost only: what is inside one is not listed."""
+        """Yield the payload's fields that have this annotation, but not fields nested in them."""
         if mark in self._root.marks_below:
             yield from _walk(self._root, payload, "", "", mark)
 
     def any(self, mark: Mark) -> bool:
-        """Whether any member can bear the mark."""
+        """Return whether the schema uses this annotation on any field."""
         return mark in self._root.marks_below
 
     @property
@@ -136,28 +143,30 @@ class SensitiveFields:
         return self._root.names
 
     def marked_steps(self) -> set[str]:
-        """The payload's own members and items that bear a mark or hold one, as steps of a JSON pointer."""
+        """Return the pointer segments of the top-level fields that are or contain marked fields."""
         return {step for step, position in self._root.below() if position.marks_below}
 
     def cover(self, pointer: str, mark: Mark) -> bool:
-        """Whether the member at the JSON pointer, or one around it, bears the mark."""
+        """Return whether the field at the pointer, or an enclosing field, has this annotation."""
         return any(mark in position.marks for position in self._along(pointer))
 
     def protect(self, pointer: str) -> bool:
-        """Whether the member at the JSON pointer travels sealed, or not at all."""
+        """Return whether the field at the JSON pointer is encrypted or forbidden."""
         return any(position.marks for position in self._along(pointer))
 
     def describe(self, pointer: str) -> bool:
-        """Whether the schema names the member at the JSON pointer at all."""
+        """Return whether the schema describes the field at the JSON pointer."""
         return pointer != "" and all(position.described for position in self._along(pointer))
 
     def wire_schema(self, sealed: Schema, sealed_secret: Schema | None = None) -> dict[str, Any]:
-        """The schema of the payload as it travels: ``sealed`` in place of every sensitive member.
+        """Return the schema of the payload as it is sent, with its personal fields encrypted.
 
-        ``sealed_secret`` stands in place of pydantic's secrets, if it is given.
+        The schema of each personal field is replaced with ``sealed``. If ``sealed_secret`` is
+        given, it is used for pydantic secrets instead.
 
-        What would decide by a sealed value is left out (``not``, ``contains``, an ``if`` that looks
-        at one) or loosened (``oneOf`` to ``anyOf``): it holds for the payload once it is open.
+        Rules that could depend on an encrypted value are removed (``not``, ``contains``, and an
+        ``if`` that tests a personal field) or relaxed (``oneOf`` becomes ``anyOf``). Those rules
+        are checked after the payload is decrypted.
         """
         if not self.any(Mark.SENSITIVE):
             return dict(self._schema)
@@ -188,13 +197,13 @@ class SensitiveFields:
     def _has_sensitive(self, schema: Any) -> bool:
         return Mark.SENSITIVE in self.position([schema]).marks_below
 
-    # The schema as a graph, whose nodes are its objects.
+    # These methods treat the schema as a graph in which each JSON object is a node.
 
     def position(self, described: list[Any]) -> _PayloadPosition:
-        """The position in payloads that these nodes describe together.
+        """Return the payload position that these schema nodes describe together.
 
-        Kept, since payloads are walked at each enqueue. Their number depends on the schema, not on the
-        payloads: what is described by the same nodes is one position.
+        Positions are cached because every ``enqueue()`` walks a payload. Fields that are described
+        by the same nodes share one position, so the size of the cache depends only on the schema.
         """
         key = frozenset(map(id, described))
         found = self._positions.get(key)
@@ -203,7 +212,7 @@ class SensitiveFields:
         return found
 
     def reachable(self, nodes: Iterable[Any], keywords: Iterable[str]) -> list[Schema]:
-        """These nodes and all to which references and the keywords lead from them."""
+        """Return these nodes and all nodes reachable through references or the given keywords."""
         found: dict[int, Schema] = {}
         waiting = list(nodes)
         while waiting:
@@ -241,7 +250,7 @@ class SensitiveFields:
                 raise ValueError(f"$ref {reference!r} points to nothing.") from None
         return found
 
-    # What is refused at registration.
+    # Checks that run when an event type is registered.
 
     def _refuse_nested_ids(self) -> None:
         """Refuse a nested ``$id``: references below it would resolve to other schema nodes."""
@@ -253,10 +262,11 @@ class SensitiveFields:
                 )
 
     def _refuse_marks_without_effect(self) -> None:
-        """Marks in another spelling, without true or false, or where no payload's member is looked up."""
+        """Reject x-gdpr annotations that are misspelt, not boolean, or in an unsupported place."""
         for where, node, is_named in schema_objects(self._schema):
             for key, value in node.items():
-                # Among names of members a mark is the schema "true", all else a member's own schema.
+                # If the keys are field names, only the value true suggests a misplaced annotation.
+                # Any other value is the schema of a field.
                 if value is False or (is_named and value is not True):
                     continue
                 mark = mark_meant_by(str(key), value)
@@ -295,30 +305,31 @@ class SensitiveFields:
 
 
 class _PayloadPosition:
-    """A position in payloads, with all nodes of the schema that describe it."""
+    """A position in a payload, together with all schema nodes that describe it."""
 
     def __init__(self, fields: SensitiveFields, described: list[Any]) -> None:
         self._fields = fields
         self.described = described
         self._nodes = fields.reachable(described, _OF_THE_VALUE)
-        # A tuple: a mark in a set would be hashed, in Python, at each step of each payload.
+        # Use a tuple because a set would hash the enum in Python code, which is slow, for every
+        # field of every payload.
         self.marks = _marks(self._nodes)
         self._members: dict[str, _PayloadPosition] = {}
         self._items: dict[int, _PayloadPosition] = {}
 
     @cached_property
     def marks_below(self) -> tuple[Mark, ...]:
-        """The marks that this position, or one anywhere below it, can bear."""
+        """The annotations that apply to this position or to any position nested in it."""
         return _marks(self._fields.reachable(self.described, _OF_ANYTHING))
 
     @cached_property
     def is_secret(self) -> bool:
-        """Whether the schema describes a pydantic secret there."""
+        """Whether the schema describes this position as a pydantic secret."""
         return any(node.get("writeOnly") is True for node in self._nodes)
 
     @cached_property
     def names(self) -> frozenset[str]:
-        """The members that the schema names."""
+        """The names of the fields that the schema declares at this position."""
         return frozenset(name for node in self._nodes for name in node.get("properties", ()))
 
     @cached_property
@@ -326,7 +337,7 @@ class _PayloadPosition:
         return max((len(node.get("prefixItems", ())) for node in self._nodes), default=0)
 
     def member(self, name: str) -> _PayloadPosition:
-        """The position of the member of this name."""
+        """Return the position of the field with this name."""
         found = self._members.get(name)
         if found is None:
             found = self._fields.position(self.describing_member(name))
@@ -335,15 +346,15 @@ class _PayloadPosition:
         return found
 
     def item(self, index: int) -> _PayloadPosition:
-        """The position of the item at this index."""
-        index = min(index, self._leading)  # beyond prefixItems one item is like the other
+        """Return the position of the array item at this index."""
+        index = min(index, self._leading)  # All items after prefixItems share one position.
         found = self._items.get(index)
         if found is None:
             found = self._items[index] = self._fields.position(self.describing_item(index))
         return found
 
     def describing_member(self, name: str) -> list[Any]:
-        """The nodes that describe the member of this name."""
+        """Return the schema nodes that describe the field with this name."""
         found: list[Any] = []
         for node in self._nodes:
             members, patterns = node.get("properties", {}), node.get("patternProperties", {})
@@ -353,7 +364,7 @@ class _PayloadPosition:
         return found
 
     def describing_item(self, index: int) -> list[Any]:
-        """The nodes that describe the item at this index."""
+        """Return the schema nodes that describe the array item at this index."""
         found: list[Any] = []
         for node in self._nodes:
             leading = node.get("prefixItems", ())
@@ -363,7 +374,7 @@ class _PayloadPosition:
         return found
 
     def below(self) -> Iterator[tuple[str, _PayloadPosition]]:
-        """The positions one step further down, each with that step as errors show it."""
+        """Yield the path segment, as errors show it, and the position of each direct child."""
         yield from ((escape_step(name), self.member(name)) for name in self.names)
         yield from ((str(index), self.item(index)) for index in range(self._leading + 1))
         patterns = _subschemas_of_all(self._nodes, ("patternProperties",))
@@ -382,7 +393,7 @@ def _marks(nodes: Iterable[Schema]) -> tuple[Mark, ...]:
 def _walk(
     position: _PayloadPosition, value: Any, pointer: str, shown: str, mark: Mark
 ) -> Iterator[Member]:
-    """``shown``: the pointer, without names that the schema does not give."""
+    """Yield the marked fields. ``shown`` is ``pointer`` with ``*`` for undeclared names."""
     __traceback_hide__ = True
     if isinstance(value, dict):
         for name, below in value.items():
@@ -406,7 +417,7 @@ def _walk(
 
 
 def _copied(schema: Any) -> Any:
-    """A copy in which no two places share an object, so that each can be told by its identity."""
+    """Return a deep copy without shared objects, so that ``id()`` identifies each node."""
     if isinstance(schema, Mapping):
         return {key: _copied(below) for key, below in schema.items()}
     if isinstance(schema, list | tuple):
@@ -417,7 +428,11 @@ def _copied(schema: Any) -> Any:
 def schema_objects(
     value: Any, pointer: str = "", *, is_named: bool = False
 ) -> Iterator[tuple[str, dict[str, Any], bool]]:
-    """Every object of the document that could be a schema: its JSON pointer, itself, and whether its keys are names."""
+    """Yield every object in the document that could be a schema.
+
+    Each result is a tuple of the object's JSON pointer, the object, and whether its keys are names
+    rather than keywords.
+    """
     if isinstance(value, dict):
         yield pointer, value, is_named
         for key, below in value.items():
@@ -429,22 +444,23 @@ def schema_objects(
             yield from schema_objects(below, f"{pointer}/{index}")
 
 
-# A mark that is misspelt would leave a member readable.
+# Detection of misspelt annotations, which would otherwise leave a field unencrypted.
 
-#: What people write for "yes" in a keyword that they take for a mark.
+#: Values which suggest that a keyword was meant to turn an annotation on.
 _YES = frozenset({"true", "1", "yes", "on", "y"})
 
 
 def mark_meant_by(keyword: str, value: object) -> Mark | None:
-    """The mark that the keyword is, or was meant to be; None for a keyword that is something else.
+    """Return the annotation that a keyword is or appears to misspell, or None if it is unrelated.
 
-    A keyword in another spelling is a mark only where its value says yes: ``"x-gdpr-sensitivity":
-    "high"`` is the project's own.
+    A similar keyword counts as a misspelling only if its value means "yes". For example,
+    ``"x-gdpr-sensitivity": "high"`` is treated as a custom keyword of the project.
     """
     if keyword in _BY_KEYWORD:
         return _BY_KEYWORD[keyword]
     letters = _letters(keyword)
-    # Other tools have an "x-sensitive" of their own: of "gdpr", one letter may be missing at most.
+    # Other tools define keywords such as "x-sensitive", so a misspelling must contain at least
+    # three of the letters in "gdpr".
     if str(value).lower() not in _YES or len({*letters} & {*"gdpr"}) < 3:
         return None
     close = difflib.get_close_matches(letters, _BY_LETTERS, n=1, cutoff=0.8)

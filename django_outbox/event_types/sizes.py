@@ -26,10 +26,11 @@ class TooDeep(Exception):
 
 
 class SizeEstimate:
-    """One walk through one payload.
+    """A size estimate for one payload.
 
-    If ``field_values`` is given, the payload has yet to be converted to JSON types. The function returns the
-    values that will be written of an instance, and every mapping, sequence and set counts as well.
+    Pass ``field_values`` if the payload has not been converted to JSON types yet. That function
+    returns the values that will be serialised for an instance. In that case, the contents of every
+    mapping, sequence and set are counted as well.
     """
 
     __slots__ = ("_field_values", "keeps_its_shape")
@@ -40,9 +41,11 @@ class SizeEstimate:
         """False if the walk met a key that is not a string, or a ``SealedMember``."""
 
     def remaining(self, value: Any, budget: int, levels: int) -> int:
-        """Return the bytes of the budget that the value leaves, which is negative if it does not fit.
+        """Subtract the value's size from the budget and return the result, which may be negative.
 
-        Raises ``TooDeep`` if the value has more than ``levels`` levels. This runs for every ``enqueue``.
+        This runs for every ``enqueue()``, so it must be fast.
+
+        :raises TooDeep: If the value is nested more than ``levels`` levels deep.
         """
         __traceback_hide__ = True
         members: Collection[Any]
@@ -84,7 +87,7 @@ class SizeEstimate:
         return budget
 
     def _unpack(self, value: Any, budget: int) -> tuple[int, Collection[Any] | None]:
-        """Return the budget that a less common value leaves, and its members if it has any."""
+        """Return the budget left after a value of a less common type, and its items or None."""
         __traceback_hide__ = True
         if isinstance(value, SealedMember):
             self.keeps_its_shape = False
