@@ -1,10 +1,11 @@
-"""Tasks for Celery beat: publish what is due, and prune.
+"""Celery tasks that publish due messages and prune old rows, for use with Celery beat.
 
-Both may overlap themselves: leases keep two relays apart, and a second pruner leaves at once.
-Schedules: docs/howto/celery.md.
+It is safe for runs to overlap. Leases keep two relays from claiming the same message, and a second
+prune task exits immediately. See docs/howto/celery.md for a schedule.
 
-Other task queues, such as procrastinate, Huey and Dramatiq, import the ``tasks`` module of every installed
-app. This module therefore has to load without Celery, in which case it defines plain functions.
+Other task queues, such as procrastinate, Huey and Dramatiq, import the ``tasks`` module of every
+installed app. This module therefore has to load without Celery, in which case it defines plain
+functions.
 """
 
 from __future__ import annotations
@@ -33,15 +34,23 @@ except ModuleNotFoundError as error:
 
 @shared_task(name="django_outbox.tasks.relay", ignore_result=True)
 def relay(max_seconds: float = 50.0) -> dict[str, Any]:
-    """Publish what is due: claim for at most that many seconds, then wait for what is in flight.
+    """Publish the messages that are due.
 
-    A process of its own (``manage.py outbox_relay``) publishes sooner and is the better choice where
-    one can be run.
+    If you can, run ``manage.py outbox_relay`` as a separate process instead, because it publishes
+    messages sooner.
+
+    :param max_seconds: How long to keep claiming messages. After that, the task only waits for the
+        messages that it is already publishing.
+    :returns: The relay's counts for this run, as a dictionary.
     """
     return asdict(Relay().drain(max_seconds))
 
 
 @shared_task(name="django_outbox.tasks.prune", ignore_result=True)
 def prune(max_seconds: float = 300.0) -> dict[str, Any]:
-    """Delete what is older than ``OUTBOX["RETENTION"]``; the next run deletes the rest."""
+    """Delete the rows that are older than ``OUTBOX["RETENTION"]`` allows.
+
+    :param max_seconds: How long to keep deleting. The next run deletes any remaining rows.
+    :returns: A report of what was deleted, as a dictionary.
+    """
     return asdict(prune_now(max_seconds=max_seconds))

@@ -1,1 +1,5 @@
-"""All that knows Celery: a project's task calls, events as task messages, tasks as consumers, receiving inside a worker."""
+"""The Celery integration.
+
+It sends task calls through the outbox, publishes events as task messages, runs tasks as consumers,
+and receives events inside a worker.
+"""

@@ -1,6 +1,7 @@
-"""Calls of tasks through the outbox, and the queues of ``OUTBOX["TOPOLOGY"]``: for the project's ``celery.py``.
+"""The functions that a project's ``celery.py`` uses to connect its Celery app to the outbox.
 
-That module is loaded before Django has its settings: what needs them is imported at the first call.
+That module is imported before Django's settings are loaded, so code that needs the settings is
+imported lazily.
 """
 
 from __future__ import annotations
@@ -29,34 +30,36 @@ from django_outbox.routing import CELERY_TASKS, Kind, Route
 
 #: The base classes that Celery itself gives to tasks.
 _STOCK_TASKS = ("celery.app.task:Task", "celery.contrib.django.task:DjangoTask")
-#: The app whose calls are rows, and the line of somebody's code that made it so.
+#: The app that sends its task calls through the outbox, and the file and line that set this up.
 _installed: dict[Celery, tuple[str, int]] = {}
 
 
 class OutboxCelery(Celery):
-    """``app = OutboxCelery("project")`` in place of ``Celery("project")``: see ``send_through_outbox``."""
+    """A Celery app whose task calls commit or roll back with the surrounding transaction.
+
+    Write ``OutboxCelery("project")`` instead of ``Celery("project")``. It takes the same arguments
+    as ``Celery``, and calls ``send_through_outbox`` on itself.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        if kwargs.get("amqp") is not OutboxAMQP:  # else it is a copy for a spawned worker process
+        if kwargs.get("amqp") is not OutboxAMQP:  # Otherwise, this is a copy in a spawned process.
             send_through_outbox(self)
 
 
 def send_through_outbox(app: Celery) -> None:
-    """Make the app's task calls commit or roll back with the transaction around them.
+    """Make the app's task calls commit or roll back with the surrounding transaction.
 
-    Each call is stored as a row, which a relay sends as Celery would have. ``OUTBOX["CELERY"]`` decides what
-    happens to calls outside a transaction, and which tasks are excluded.
+    Each call is stored in the outbox, and a relay later sends it as Celery would have.
+    ``OUTBOX["CELERY"]`` decides what happens to calls outside a transaction, and which tasks are
+    excluded.
 
-    Args:
-        app: The project's Celery app. Call this function in the module that creates it.
-
-    Raises:
-        ImproperlyConfiguredOutbox: Another app already uses the outbox. Relays send to one app only.
+    :param app: The project's Celery app. Call this function in the module that creates the app.
+    :raises ImproperlyConfiguredOutbox: Another Celery app already uses the outbox.
     """
     caller = _caller(app)
     for known, (path, line) in _installed.items():
-        # From the same line it is the same app, whose module was loaded once more.
+        # An app with the same name from the same line of code means that its module was reloaded.
         if app is not known and (app.main, caller) != (known.main, (path, line)):
             raise ImproperlyConfiguredOutbox(
                 f"Calls of the Celery app {known.main!r} go through the outbox already ({path}, line {line}),"
@@ -64,7 +67,7 @@ def send_through_outbox(app: Celery) -> None:
             )
     _installed.clear()
     _installed[app] = caller
-    anything: Any = app  # the stubs know neither its classes nor that they can be set
+    anything: Any = app  # The type stubs lack the class attributes that are set below.
     anything.amqp_cls = _through_outbox(symbol_by_name(anything.amqp_cls))
     if anything.task_cls in _STOCK_TASKS:
         anything.task_cls = OutboxTask
@@ -78,7 +81,7 @@ def send_through_outbox(app: Celery) -> None:
 
 
 def _caller(app: Celery) -> tuple[str, int]:
-    """The file and line that give the app to this module, past the constructors of its class."""
+    """Return the file and line of the project's code that set up the app, skipping constructors."""
     return next(
         (frame.f_code.co_filename, line)
         for frame, line in traceback.walk_stack(None)
@@ -87,7 +90,7 @@ def _caller(app: Celery) -> tuple[str, int]:
 
 
 class _SendsThroughOutbox:
-    """For ``app.amqp``, which every call of a task passes."""
+    """A mixin for the class of ``app.amqp``, through which Celery sends every task message."""
 
     app: Any
     sends_through_outbox = True
@@ -99,7 +102,7 @@ class _SendsThroughOutbox:
 
 
 class OutboxAMQP(_SendsThroughOutbox, AMQP):
-    """The class of ``app.amqp``, unless the app has one of its own."""
+    """The class of ``app.amqp`` if the app does not define a custom one."""
 
 
 def _through_outbox(amqp_cls: Any) -> Any:
@@ -112,7 +115,7 @@ def _through_outbox(amqp_cls: Any) -> Any:
 
 def _send_task_message(app: Any, send: Any, *args: Any, **options: Any) -> Any:
     if not apps.models_ready:
-        # As in `celery call`, where there is neither a table nor a transaction.
+        # Django is not set up, as in `celery call`, so there is no outbox and no transaction.
         return send(*args, **options)
     from django_outbox.celery.calls import send_task_message
 
@@ -132,16 +135,23 @@ def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
 
 
 def use_topology_queues(app: Celery, *, default: str = "") -> None:
-    """Tell the app of the queues in ``OUTBOX["TOPOLOGY"]``, which ``outbox_topology`` makes.
+    """Add the queues in ``OUTBOX["TOPOLOGY"]`` to the app's ``task_queues`` setting.
 
-    They are added to its ``task_queues``. ``default``: the one for tasks that no route sends elsewhere.
+    Celery does not create these queues. Create them with the ``outbox_topology`` command.
+
+    :param app: The project's Celery app.
+    :param default: The name of the queue for tasks that have no route. If it is empty, the app's
+        default queue is not changed.
+    :raises ImproperlyConfiguredOutbox: ``default`` is not a queue in ``OUTBOX["TOPOLOGY"]``. If the
+        app is not configured yet, the error is raised when it loads its configuration.
     """
 
     def tell(sender: Any, **kwargs: Any) -> None:
         from django_outbox.rabbitmq.topology import topology
 
         queues = {
-            # Celery has to know a queue's kind: quorum queues have no global prefetch.
+            # Celery must know the queue type, because quorum queues do not support a global
+            # prefetch count.
             name: Queue(
                 name,
                 Exchange(""),

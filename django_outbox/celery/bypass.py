@@ -16,14 +16,16 @@ from django_outbox.routing import CELERY_TASKS, fitting_topic, matches
 
 logger = logging.getLogger("django_outbox.contrib.celery")
 
-#: If beat runs the relay, a row for these tasks would wait for the relay that it is meant to start.
+#: These tasks always bypass the outbox. If beat runs the relay, a stored call of the relay task
+#: would never be sent.
 _OWN_TASKS: Final = "django_outbox.tasks.*"
-#: How many task names are reported. ``send_task`` accepts any name, and each name is a time series.
+#: The maximum number of task names to report. ``send_task`` accepts any name, and each name adds a
+#: time series to the metrics.
 _MAX_NAMES: Final = 500
 
 
 class Bypass(StrEnum):
-    """Why Celery sends a call itself. The value is the ``reason`` in the metric and in the log."""
+    """The reasons why a task call bypasses the outbox, as they appear in the metric and the log."""
 
     OUTSIDE_TRANSACTION = "outside_transaction"
     SENT_BY_CELERY = "sent_by_celery"
@@ -55,13 +57,12 @@ def is_excluded(task: str) -> bool:
 
 
 def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | None:
-    """Return why a call made now bypasses the outbox, or None if it becomes a row.
+    """Return why a task call made now bypasses the outbox, or None if it is stored there.
 
-    A call with a key becomes a row even outside a transaction, because only a row can have a key.
+    A call with a key is stored even outside a transaction, because keys only work in the outbox.
 
-    Raises:
-        InvalidKey: The call has a key, but the task is excluded.
-        NotInTransaction: No transaction is open and ``OUTSIDE_TRANSACTION`` is ``"error"``.
+    :raises InvalidKey: The call has a key, but the task is excluded.
+    :raises NotInTransaction: No transaction is open and ``OUTSIDE_TRANSACTION`` is ``"error"``.
     """
     if state.is_resending():
         return Bypass.RETRY

@@ -1,4 +1,4 @@
-"""CallPublisher: sends the calls of the project's own tasks as Celery would have sent them."""
+"""The publisher that sends stored Celery task calls to the broker, as Celery would have."""
 
 from __future__ import annotations
 
@@ -38,19 +38,21 @@ from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT
 
 logger = logging.getLogger("django_outbox.contrib.celery")
 
-#: What Celery puts before a routing key so that RabbitMQ delays the message, a bit for each of 28 queues.
+#: The prefix that Celery adds to a routing key to make RabbitMQ delay the message. It has one bit
+#: for each of 28 delay queues.
 _DELAY: Final = re.compile(rf"^(?:[01]\.){{{MAX_LEVEL + 1}}}")
 _DELAYED_EXCHANGE: Final = level_name(MAX_LEVEL)
 #: The cause in the receipt of a call that waits for the declaration of its own queue.
 _UNDECLARED: Final = "undeclared"
 #: How many declarations are remembered. Forgetting one only repeats it.
 _MAX_REMEMBERED: Final = 10_000
-#: Seconds for what kombu does beside the sending, each step of it and all together.
+#: The timeout in seconds for declaring queues or sending monitoring events. It limits both each
+#: step and the total.
 _TIMEOUT: Final = 4
 
 
 class CallPublisher(TaskPublisher):
-    """The publisher of every call that is a row. ``send_through_outbox`` sets it up."""
+    """Publishes stored Celery task calls. ``send_through_outbox`` configures it."""
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         timeout = seconds(options.get("CONFIRM_TIMEOUT", DEFAULT_CONFIRM_TIMEOUT))
@@ -62,7 +64,7 @@ class CallPublisher(TaskPublisher):
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
-        """Nothing: its options are no settings."""
+        """Return no problems, because this publisher's options do not come from the settings."""
         return []
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
@@ -94,11 +96,11 @@ class CallPublisher(TaskPublisher):
         ]
 
     def call_of(self, message: Message) -> TaskCall | Receipt:
-        """The call as it was stored; none after its time."""
+        """Return the stored task call, or a receipt if it has expired or cannot be sent now."""
         try:
             call = stored_call(message)
         except EncryptionError as error:
-            # The error's own text names places and keys, never values.
+            # The error's text contains only field paths and key ids, never values.
             reason = f"it cannot be decrypted: {error}"
             if provider_outage(error):
                 return Receipt(message.id, Outcome.POSTPONED, reason, cause="outage")
@@ -181,18 +183,20 @@ def _declare_entity(app: Any, entity: Entity) -> None:
 
 
 def _run_with_timeout(work: Callable[[], None], seconds: float) -> None:
-    """Start ``work``; wait at most ``seconds`` and ``_TIMEOUT``. Raises nothing: the round has been sent.
+    """Run ``work`` in a thread, and wait for at most ``seconds`` or ``_TIMEOUT``, whichever is
+    less.
 
-    kombu has no time-out for the whole, and another relay may send the round's calls once its lease is over.
+    kombu has no overall timeout, and another relay may send the same messages once the lease has
+    expired. This function never raises, because the messages have already been sent.
     """
     thread = threading.Thread(target=work, daemon=True)
-    with suppress(RuntimeError):  # no thread can be started
+    with suppress(RuntimeError):  # The thread could not be started.
         thread.start()
         thread.join(min(max(seconds, 0), _TIMEOUT))
 
 
 def _send_task_sent_events(app: Any, calls: Iterable[StoredCall]) -> None:
-    """Tell monitors that the tasks were sent, as Celery does: to whoever listens, once."""
+    """Send Celery's ``task-sent`` monitoring event for each call. Errors are ignored."""
     retrying = {"retry": True, "retry_policy": app.conf.task_publish_retry_policy}
     with suppress(Exception), app.producer_or_acquire() as producer:
         events = app.events.Dispatcher(enabled=False, buffer_while_offline=False)
@@ -202,7 +206,10 @@ def _send_task_sent_events(app: Any, calls: Iterable[StoredCall]) -> None:
 
 
 def _address(call: StoredCall, declare: tuple[Entity, ...]) -> TaskRoute:
-    """Where the message goes. One that RabbitMQ was to delay has waited in the table."""
+    """Return the exchange and routing key of the call.
+
+    Celery's routing for delayed delivery is removed, because the call already waited in the outbox.
+    """
     if call.exchange == _DELAYED_EXCHANGE:
         return TaskRoute(
             CELERY_DELAYED_DELIVERY_EXCHANGE, _DELAY.sub("", call.routing_key), declare

@@ -1,7 +1,8 @@
-"""Calls of tasks as rows of the outbox: how they are stored and read back.
+"""Storing Celery task calls in the outbox, and reading them back.
 
-Celery builds each message as ever, with its routes, signals, serializer and compression. Where it is to
-become a row, Celery gets a producer that keeps the message instead of sending it.
+Celery builds each message as usual, with its routes, signals, serializer and compression. If the
+call belongs in the outbox, Celery is given a producer that captures the message instead of sending
+it.
 """
 
 from __future__ import annotations
@@ -39,16 +40,20 @@ from django_outbox.producer import insert, stored_aggregate_type, uuid7
 from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic
 from django_outbox.validation import byte_length, headers_of, identifier_of, json_text
 
-#: The header of a call that names what it keeps its order with: ``headers={"outbox-order-key": "invoice 7"}``.
+#: Task calls with the same value in this header are sent in order. For example:
+#: ``headers={"outbox-order-key": "invoice 7"}``.
 ORDER_KEY: Final = "outbox-order-key"
 
-# A call on its way into the table.
+# Writing a task call to the outbox.
 
 
 def send_task_message(
     app: Any, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any
 ) -> Any:
-    """In place of ``app.amqp.send_task_message``, which is ``send``."""
+    """Store a task message in the outbox, or pass it to ``send`` if it bypasses the outbox.
+
+    This function replaces ``app.amqp.send_task_message``, and ``send`` is Celery's original.
+    """
     keyed: KeyedCall | None = options.pop(KEY_OPTION, None)
     if reason := reason_to_bypass(app, name, has_key=keyed is not None):
         report_bypass(name, reason)
@@ -68,8 +73,9 @@ def send_task_message(
             _write(database, name, message, kept, destination, keyed)
             is_written = True
     except DatabaseError as error:
-        # A worker that has done a task calls the next one of its chain, and loses the chain where that fails.
-        # Of a commit that failed nobody knows whether it was done.
+        # If the database is down, send the call directly. Otherwise, a worker that calls the next
+        # task of a chain would lose the chain. Do not do this after a failed commit, which may have
+        # succeeded.
         if is_written or not lost_connection(error):
             raise
         report_bypass(name, Bypass.DATABASE_DOWN)
@@ -91,9 +97,9 @@ def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str,
 
 
 def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
-    """The properties of an AMQP message, as Celery's own client writes them; others than AMQP has are left out.
+    """Encode AMQP message properties as Celery's client does, ignoring any that AMQP does not have.
 
-    Raises ``UnsendableMessage``, which names the one that AMQP cannot hold.
+    Raise ``UnsendableMessage`` with the name of a property that cannot be encoded.
     """
     given = {**properties, "application_headers": dict(headers)}
     flags, pieces = 0, []
@@ -103,7 +109,7 @@ def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
         flags |= flag
         try:
             pieces.append(encode(given[name]))
-        except Exception as error:  # whatever its encoder happens to raise; some quote the value
+        except Exception as error:  # The encoder's errors vary, and some quote the value.
             part = "one of its headers" if name == "application_headers" else f"its {name}"
             problem = f"cannot be encoded for AMQP: {type(error).__name__}"
             raise UnsendableMessage(part, problem) from None
@@ -111,13 +117,14 @@ def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
 
 
 class _CapturingProducer(Producer):
-    """A producer that is its own channel, and keeps what is published."""
+    """A kombu producer and channel that captures messages instead of sending them."""
 
     def __init__(self, connection: Any, *, is_mandatory: bool) -> None:
         nothing: Any = None
         super().__init__(nothing, auto_declare=False)
         itself: Any = self
-        # Never opened. It tells which kind of broker there is, to Sentry too.
+        # The connection is never opened. It only tells this class and Sentry the type of the
+        # broker.
         compat.attach_connection(self, connection)
         self.channel = itself
         self.declared: list[declarations.Entity] = []
@@ -139,7 +146,7 @@ class _CapturingProducer(Producer):
         headers: Mapping[str, Any] | None = None,
         properties: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
-        """As a kombu channel's: the message, here in a form that JSON can hold."""
+        """Build the message, as a kombu channel does, but with a base64 body for JSON."""
         raw = body.encode(content_encoding or "utf-8") if isinstance(body, str) else body
         given = {
             "priority": priority,
@@ -153,7 +160,7 @@ class _CapturingProducer(Producer):
         }
 
     def basic_publish(self, message: dict[str, Any], **options: Any) -> None:
-        """Keep the message. Raises ``UnsendableMessage`` for what RabbitMQ can never be sent."""
+        """Capture the message. Raise ``UnsendableMessage`` if RabbitMQ could never accept it."""
         broker: Any = self.connection
         if broker.transport.driver_type == "amqp":
             encoded(message["headers"], message["properties"])
@@ -177,7 +184,7 @@ def _write(
     keyed: KeyedCall | None,
 ) -> None:
     __traceback_hide__ = True
-    # In Celery's first protocol the body says what the headers say in the second.
+    # Celery's protocol 1 has the task's metadata in the body. Protocol 2 has it in the headers.
     details = message.headers if "id" in message.headers else message.body
     topic, message_id = topic_of_task(task), uuid7()
     due = _moment(details.get("eta"))
@@ -227,12 +234,12 @@ def _write(
 
 @lru_cache(maxsize=1024)
 def topic_of_task(task: str) -> str:
-    """The topic of a task's rows: its name, as far as a topic can hold it."""
+    """Return the topic for a task's messages: the task's name, adjusted to be a valid topic."""
     return fitting_topic(CELERY_TASKS, task)
 
 
 def _searchable(topic: str, task_id: Any) -> str:
-    """The task's id, by which people find the row; empty for one that no column can hold."""
+    """Return the task id for the ``correlation_id`` column, or "" if the id does not fit there."""
     try:
         return identifier_of(topic, "correlation_id", task_id)
     except InvalidIdentifier:
@@ -240,36 +247,39 @@ def _searchable(topic: str, task_id: Any) -> str:
 
 
 def _moment(written: Any) -> datetime | None:
-    """A time as Celery writes it, read as its worker reads it."""
+    """Parse a timestamp in a task message in the same way as a Celery worker."""
     moment = maybe_iso8601(written)
     return None if moment is None else maybe_make_aware(moment)
 
 
-# A row on its way out.
+# Reading a task call from the outbox.
 
 
 @dataclass(frozen=True, slots=True)
 class StoredCall:
-    """A message of Celery's as the row has it."""
+    """A Celery task message that was read from the outbox."""
 
     exchange: str
     routing_key: str
     queue: str | None
     """The queue that Celery would have declared before it sent the message."""
     is_mandatory: bool
-    """False for a broadcast: who does not listen misses it."""
+    """Whether the message must reach a queue. It is false for a broadcast, which may reach none."""
     expires: datetime | None
     headers: dict[str, Any] = field(repr=False)
     properties: dict[str, Any] = field(repr=False)
     body: bytes = field(repr=False)
     sent_event: dict[str, Any] | None = field(default=None, repr=False)
-    """What Celery would have told of it (``task_send_sent_event``)."""
+    """The fields of Celery's ``task-sent`` event, if ``task_send_sent_event`` is on."""
     declare: str = ""
     """The queues and exchanges that only the call defines, as ``declarations.to_text`` stores them."""
 
 
 def stored_call(message: Message) -> StoredCall:
-    """What the row holds. Raises ``EncryptionError`` where it is sealed and cannot be opened."""
+    """Return the task call that is stored in the message.
+
+    Raise ``EncryptionError`` if the call is encrypted and cannot be decrypted.
+    """
     __traceback_hide__ = True
     payload = read_json(message.body)
     text = payload["call"]

@@ -1,4 +1,4 @@
-"""System checks of the Celery app. Every process imports this module, so importing it loads no Celery."""
+"""System checks for the Celery app. Importing this module does not import Celery."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _SET_UP: Final = re.compile(r"^[^#\n]*\b(?:OutboxCelery|send_through_outbox)\(",
 
 
 def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that relays load the app whose calls are rows, and that a call does not need the broker."""
+    """Check that relays load the Celery app, and that calling a task does not need the broker."""
     app = _outbox_app()
     if app is None:
         if getattr(django_settings, "OUTBOX", {}).get("CELERY"):
@@ -130,7 +130,7 @@ def _takes_a_lock(task: Any) -> bool:
 
 
 def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
-    """The queue of each consumer task has a dead-letter exchange, as the app describes it."""
+    """Check that the queue of each consumer task is configured with a dead-letter exchange."""
     if "celery" not in sys.modules or not (planned := valid_topology()):
         return
     from django_outbox.celery.worker import queues_of_tasks

@@ -100,12 +100,12 @@ def guard_consumer(
     on_message: Callable[[Callable[[Any], Any], Any], Any],
     on_decode_error: Callable[[Any, Exception], None],
 ) -> None:
-    """Pass every message of the worker's consumer through our handlers.
+    """Pass every message that the worker receives through the given callbacks.
 
-    Args:
-        consumer: The consumer that a bootstep receives.
-        on_message: Called with Celery's own handler and the message.
-        on_decode_error: Called with the message and the error. Celery's own would acknowledge the message.
+    :param consumer: The Celery consumer object that a bootstep receives.
+    :param on_message: Called with Celery's own handler and the message.
+    :param on_decode_error: Called with the message and the error. It replaces Celery's callback,
+        which would acknowledge the message.
     """
     create = consumer.create_task_handler
     consumer.create_task_handler = lambda: partial(on_message, create())

@@ -1,7 +1,7 @@
-"""A message as a Celery task message (protocol 2), written and read. Pure: Celery is not loaded.
+"""Conversion between events and Celery task messages (protocol 2), without importing Celery.
 
-The task gets one argument, the CloudEvent in structured JSON form; the headers hold what Celery
-needs, and the same attributes again that an AMQP message has. Format:
+The task's only argument is the CloudEvent in structured JSON form. The headers contain the fields
+that Celery needs, and the same CloudEvents attributes as an AMQP message. See
 https://docs.celeryq.dev/en/stable/internals/protocol.html
 """
 
@@ -25,16 +25,16 @@ from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import JSON_CONTENT_TYPE, Message
 from django_outbox.routing import matches
 
-#: What Celery logs, stores and shows in place of the arguments: never a payload.
+#: The placeholders that Celery logs, stores and displays instead of the real arguments.
 ARGS_REPR: Final = "(<CloudEvent>,)"
 KWARGS_REPR: Final = "{}"
 CONTENT_ENCODING: Final = "utf-8"
-#: A caller's header whose name means something to Celery travels under this prefix.
+#: The prefix that is added to a custom header whose name Celery reserves.
 MOVED_PREFIX: Final = "outbox-header-"
 
 _EMBED: Final = '{"callbacks":null,"errbacks":null,"chain":null,"chord":null}'
-#: Celery copies every header into attributes of ``task.request``: these are taken, by the protocol
-#: or by the attributes and methods of that object.
+#: The header names that Celery reserves. Celery copies every header to an attribute of
+#: ``task.request``, so these include the attributes and methods of that object.
 _CELERYS_NAMES: Final = frozenset(
     {
         "args",
@@ -90,7 +90,7 @@ _CELERYS_NAMES: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class TaskMessage:
-    """What is sent: headers, the properties that matter, and the body as JSON text."""
+    """A Celery task message that is ready to send, with its body as JSON text."""
 
     headers: Mapping[str, Any] = field(repr=False)
     body: str = field(repr=False)
@@ -100,12 +100,12 @@ class TaskMessage:
 
 
 def task_for(tasks: Mapping[str, str], topic: str) -> str | None:
-    """The task that is called for a topic: that of the first pattern to match."""
+    """Return the task name of the first pattern that matches the topic, or None."""
     return next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
 
 
 def to_celery(message: Message, task: str) -> TaskMessage:
-    """The message as a call of the task of this name. The task id is the message id."""
+    """Convert the message to a task message for the named task. The task id is the message id."""
     task_id = str(message.id)
     headers: dict[str, Any] = {
         _moved(name): value for name, value in to_amqp(message).headers.items()
@@ -128,11 +128,11 @@ def to_celery(message: Message, task: str) -> TaskMessage:
 
 
 def event_text(message: Message) -> str:
-    """The task's argument as JSON text.
+    """Return the event as JSON text, for use as the task's argument.
 
-    Kombu turns every object of exactly the members ``__type__`` and ``__value__`` into something
-    else, and a worker throws away a message whose ``__type__`` it does not know. A payload that
-    holds such an object travels as ``data_base64``, which it leaves alone.
+    kombu treats a JSON object with exactly the keys ``__type__`` and ``__value__`` as an encoded
+    Python value, and a worker discards the message if it does not know the type. A payload that may
+    contain such an object is therefore sent as ``data_base64``.
     """
     if '"__type__"' not in message.body:
         return structured_text(message)
@@ -150,11 +150,11 @@ def from_celery(
     task: str,
     attempt: int = 1,
 ) -> Message:
-    """The message that a task was called with. Raises ``MalformedMessage`` naming the wrong part.
+    """Convert a task's argument and headers to a ``Message``, or raise ``MalformedMessage``.
 
-    The event's id is the one in the headers, else its own, else the task id. An argument
-    that is no CloudEvent is taken for the payload alone, and the headers, or else the name of the
-    task, say what it is: so a task that others call by ``delay(payload)`` has an inbox too.
+    The event id comes from the headers, or else from the event, or else from the task id. An
+    argument that is not a CloudEvent is used as the payload, and the topic then comes from the
+    headers or the task name. This lets the inbox work for tasks called with ``delay(payload)``.
     """
     attributes, others = split_headers(headers or {})
     own = received_headers(
@@ -181,12 +181,12 @@ def from_celery(
 
 
 def is_task_message(headers: Mapping[str, Any]) -> bool:
-    """Whether a message in a queue calls a task with an event."""
+    """Return whether the headers belong to a Celery task message that contains an event."""
     return {"task", "ce-id"} <= headers.keys()
 
 
 def from_task_message(headers: Mapping[str, Any], body: bytes, task: str) -> Message:
-    """``from_celery`` for a message that no worker has decoded, such as a dead letter."""
+    """Convert a raw task message, such as a dead letter, to a ``Message``."""
     try:
         (argument,), _, _ = json.loads(body)
     except (ValueError, TypeError):
@@ -199,6 +199,7 @@ def _is_event(argument: object) -> TypeGuard[Mapping[str, Any]]:
 
 
 def _moved(name: str) -> str:
-    # Celery makes attributes of headers; those with two underscores are Python's own.
+    # Celery turns headers into attributes, and Python reserves names that start with two
+    # underscores.
     is_taken = name in _CELERYS_NAMES or name.startswith("__")
     return f"{MOVED_PREFIX}{name}" if is_taken else name

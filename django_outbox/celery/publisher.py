@@ -1,7 +1,8 @@
-"""CeleryPublisher: each message becomes a call of a task, by the task's name alone.
+"""``CeleryPublisher``, which sends each event as a Celery task message.
 
-No task is imported, so producer and workers need not share code. On RabbitMQ the calls go out with
-pipelined confirms, mandatory, as events do; on another broker of a Celery app through kombu.
+Tasks are addressed by name and never imported, so the producer and the workers do not have to share
+code. On RabbitMQ, task messages are sent like events, with publisher confirms and the mandatory
+flag. On other brokers, they are sent through kombu.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ from django_outbox.rabbitmq.publisher import (
 )
 from django_outbox.routing import pattern_regex
 
-# The options of the Celery publisher, read and validated.
+# Parsing and validating the options of the Celery publisher.
 
 _KEYS: Final = CONNECTION_KEYS | {
     "APP",
@@ -68,25 +69,27 @@ _TASKS_HINT: Final = 'Write {"invoice.*": "ledger.tasks.book_invoice"}; the firs
 
 @dataclass(frozen=True, slots=True)
 class CeleryOptions:
-    """The options of one publisher, read."""
+    """The parsed options of one Celery publisher."""
 
     tasks: Mapping[str, str]
-    """Topic pattern -> name of the task, in order."""
+    """Maps topic patterns to task names. The first matching pattern is used."""
     app: str | Celery = ""
-    """A Celery app or its path, whose broker and routing are used. Empty: ``connection`` says it."""
+    """The Celery app, or its import path, whose broker and routing are used. If it is empty,
+    ``connection`` is used instead.
+    """
     connection: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    """The options that say how to connect, unread."""
+    """The connection options from the settings, not yet parsed."""
     queue: str = ""
     exchange: str = ""
     routing_key: str = ""
-    """Empty: the topic."""
+    """The routing key. If it is empty, the message's topic is used."""
     mandatory: bool = True
     confirm_timeout: float = DEFAULT_CONFIRM_TIMEOUT.total_seconds()
-    """Seconds."""
+    """How many seconds to wait for the broker to confirm the messages."""
 
 
 def read_options(alias: str, options: Mapping[str, Any]) -> tuple[CeleryOptions, list[Problem]]:
-    """The options, and all that is wrong with them as (problem, hint)."""
+    """Return the parsed options, and a (problem, hint) pair for each error in them."""
     where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
     reader = SettingsReader(options, where)
     nothing: Mapping[str, str] = {}
@@ -140,12 +143,12 @@ def _tasks(value: Any) -> Mapping[str, str]:
     return dict(value)
 
 
-# Where a task's messages go: as the options say, else as the Celery app routes them itself.
+# Routing task messages, by the publisher's options or else by the Celery app's routes.
 
 
 @dataclass(frozen=True, slots=True)
 class TaskRoute:
-    """Where a call goes."""
+    """The exchange and routing key to which a task message is sent."""
 
     exchange: str
     routing_key: str
@@ -155,26 +158,26 @@ class TaskRoute:
 
 @dataclass(frozen=True, slots=True)
 class TaskCall:
-    """The call of a task, ready to be sent."""
+    """A task message with its destination, ready to be sent."""
 
     message: Message
-    """What it was made of."""
+    """The outbox message from which the task message was built."""
     address: TaskRoute
     headers: Mapping[str, Any] = field(repr=False)
     properties: Mapping[str, Any] = field(repr=False)
-    """By their AMQP names."""
+    """The message properties, under their AMQP names."""
     body: bytes = field(repr=False)
     is_mandatory: bool = True
-    """Whether a call that no queue takes is to be kept."""
+    """Whether publishing fails if no queue receives the message."""
 
 
 def speaks_amqp(app: Celery) -> bool:
-    """Whether the app's broker is RabbitMQ."""
+    """Return whether the app's broker is RabbitMQ."""
     return bool(app.connection_for_write().transport.driver_type == "amqp")
 
 
 def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str) -> TaskRoute:
-    """Where the call of a task goes. Raises ``QueueNotFound`` where the app knows no such queue."""
+    """Return the route for the task's messages. Raise ``QueueNotFound`` for an unknown queue."""
     if options.exchange:
         return TaskRoute(options.exchange, options.routing_key or topic)
     if app is None:
@@ -191,7 +194,7 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
 
 
 def connection_options(app: Celery) -> dict[str, Any]:
-    """How the app reaches its RabbitMQ, in the words of ``OUTBOX["PUBLISHERS"]``."""
+    """Convert the app's RabbitMQ connection settings to the format of ``OUTBOX["PUBLISHERS"]``."""
     connection = app.connection_for_write()
     tls = connection.ssl or connection.transport_cls == "amqps"
     # Connection.as_uri() is of no use here, because it percent-encodes an IPv6 address.
@@ -216,26 +219,29 @@ def _url(parts: Mapping[str, Any], *, tls: bool) -> str:
     return f"amqp{'s' * tls}://{user}:{password}@{host_and_port(host, port)}/{vhost}"
 
 
-# Task messages to brokers other than RabbitMQ, through kombu.
+# Sending task messages through kombu, for brokers other than RabbitMQ.
 
-#: Seconds until a connection that is not made counts as failed.
+#: The timeout for opening a connection, in seconds.
 _CONNECT_TIMEOUT: Final = 4
-#: What Redis answers because of the queue's key. Its other refusals (full, read-only, without its
-#: replicas, failing over) are about the server, whatever the message.
+#: The Redis errors that concern one queue's key. All other errors (full, read-only, missing
+#: replicas, failing over) concern the whole server.
 _QUEUE_ERRORS: Final = frozenset({"WRONGTYPE", "NoPermissionError"})
-#: The properties for which a channel of kombu has parameters of their own.
+#: The message properties that a kombu channel takes as separate arguments.
 _KOMBU_PARAMETERS: Final = ("priority", "content_type", "content_encoding")
 
 
 class KombuTaskSender:
-    """Sends task messages one after the other; a send that returned counts as confirmed.
+    """Sends task messages through kombu one at a time, and treats each completed send as confirmed.
 
-    Redis and its like have no confirms beyond that, and lose with their memory what they did not
-    write to disk: docs/howto/celery.md.
+    Brokers such as Redis offer no stronger confirmation. If they crash, they lose the messages that
+    they have not written to disk. See docs/howto/celery.md.
     """
 
     def __init__(self, app: Celery, timeout: float) -> None:
-        """``timeout``: seconds for a round, half of them for the send at which time runs out."""
+        """Create a sender whose ``publish`` sends for at most ``timeout`` seconds.
+
+        New sends start only in the first half of that time, so that the last one can finish.
+        """
         self._app = app
         self._timeout = timeout / 2
         self._lock = threading.Lock()
@@ -244,11 +250,13 @@ class KombuTaskSender:
 
     @property
     def longest_publish(self) -> float:
-        """Seconds after which ``publish`` has returned: a connection may be tried twice."""
+        """Return the maximum duration of ``publish`` in seconds, including a reconnect."""
         return 2 * self._timeout + 2 * _CONNECT_TIMEOUT
 
     def publish(self, calls: Sequence[TaskCall]) -> list[Receipt]:
-        """Send the messages. After an outage, and when time is up, the rest is not tried."""
+        """Send the messages. If the broker is down or time runs out, the remaining ones are
+        skipped.
+        """
         receipts: list[Receipt] = []
         ends = monotonic() + self._timeout
         outcome, reason = Outcome.NOT_SENT, "the broker was slow, and time was up"
@@ -264,19 +272,19 @@ class KombuTaskSender:
         return receipts + [Receipt(call.message.id, outcome, reason) for call in left]
 
     def probe(self) -> str:
-        """Ask the broker whether it answers. Empty: yes; else the reason."""
+        """Connect to the broker. Return an empty string on success, or else the error."""
         with self._lock:
             self._drop()
             try:
                 self._open()
-            except Exception as error:  # each transport has errors of its own
+            except Exception as error:  # Each kombu transport raises its own errors.
                 return _outage_reason(error)
             finally:
                 self._drop()
         return ""
 
     def close(self) -> None:
-        """Let go of the connection."""
+        """Close the connection to the broker."""
         with self._lock:
             self._drop()
 
@@ -287,7 +295,7 @@ class KombuTaskSender:
         except Exception as error:
             return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
         try:
-            channel: Any = connection.default_channel  # the stubs know none of its methods
+            channel: Any = connection.default_channel  # The type stubs lack its methods.
             for entity in address.declare:
                 maybe_declare(entity, channel)
             others = dict(call.properties)
@@ -299,7 +307,7 @@ class KombuTaskSender:
                 exchange=address.exchange,
                 routing_key=address.routing_key,
             )
-        except Exception as error:  # each transport has errors of its own
+        except Exception as error:  # Each kombu transport raises its own errors.
             self._drop()
             down: Any = (*connection.connection_errors, OSError)
             if isinstance(error, down):
@@ -314,7 +322,7 @@ class KombuTaskSender:
 
     def _open(self) -> Connection:
         if self._pid != os.getpid():
-            self._connection = None  # after a fork it is the parent's
+            self._connection = None  # After a fork, the connection belongs to the parent process.
         if self._connection is None:
             timeouts = {
                 "socket_timeout": self._timeout,
@@ -336,23 +344,24 @@ class KombuTaskSender:
 
 
 def _outage_reason(error: Exception) -> str:
-    # No text of theirs: some transports quote the URL with its password.
+    # Omit the error's text, because some transports include the URL with its password.
     return f"the broker cannot be reached: {type(error.__cause__ or error).__name__}"
 
 
 def _error_codes(error: Exception) -> set[str]:
-    """The kind of a refusal: the error's class and, where the text begins with one, Redis's code."""
-    # The command, with its values, stands before these words.
+    """Return the error's class name and, if its text contains one, the Redis error code."""
+    # Drop the text before these words, because it contains the command and its values.
     answer = str(error).rpartition("caused error: ")[2]
     code = answer.partition(" ")[0]
     return {type(error).__name__} | ({code} if code.isupper() and code.isalpha() else set())
 
 
-# Task messages to RabbitMQ through the pipelined confirms of the RabbitMQ publisher, to others through kombu.
+# The publishers. They use the RabbitMQ publisher's confirms on RabbitMQ, and kombu on other
+# brokers.
 
 
 class TaskPublisher(ABC):
-    """Sends the calls of tasks. Which call a message becomes is up to subclasses."""
+    """The base class for publishers of Celery task messages. Subclasses implement ``call_of``."""
 
     supports_concurrent_publish: ClassVar[bool] = True
 
@@ -364,26 +373,26 @@ class TaskPublisher(ABC):
 
     @property
     def longest_publish(self) -> timedelta:
-        """As of the RabbitMQ publisher; through kombu 8 s more than ``CONFIRM_TIMEOUT``."""
+        """Return the maximum duration of ``publish``. With kombu, ``CONFIRM_TIMEOUT`` + 8 s."""
         if self._kombu is not None:
             return timedelta(seconds=self._kombu.longest_publish)
         return timedelta(seconds=self._rabbitmq_options.longest_publish)
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send one round and wait for the broker's word on each message; raises nothing."""
+        """Send the messages, and return a receipt for each. Errors are reported in the receipts."""
         try:
             return self._publish(messages)
         except Exception as error:
             return unexpected_error(self._alias, error, messages)
 
     def probe(self) -> str:
-        """Ask the broker whether it would take messages. Empty: yes; else the reason."""
+        """Check the broker. Return an empty string if it is available, or else the error."""
         if self._kombu is not None:
             return self._kombu.probe()
         return self._sender_for(self._options.exchange, self._options.mandatory).probe()
 
     def close(self) -> None:
-        """Let go of the connections. The publisher can be used again afterwards."""
+        """Close the connections. The publisher can still be used afterwards."""
         with self._lock:
             senders, self._senders = list(self._senders.values()), {}
             kombu = self.__dict__.get("_kombu")
@@ -394,7 +403,7 @@ class TaskPublisher(ABC):
 
     @abstractmethod
     def call_of(self, message: Message) -> TaskCall | Receipt:
-        """The call, or the receipt of a message that is not to be sent."""
+        """Return the task message to send, or a receipt if the message must not be sent."""
 
     def _publish(self, messages: Sequence[Message]) -> list[Receipt]:
         receipts: list[Receipt] = []
@@ -404,7 +413,7 @@ class TaskPublisher(ABC):
                 found = self.call_of(message)
             except UnsendableMessage as error:
                 found = Receipt(message.id, Outcome.REJECTED, str(error))
-            except Exception as error:  # it concerns this message only
+            except Exception as error:  # The error affects only this message.
                 reason = f"it cannot be encoded ({type(error).__name__})"
                 found = Receipt(message.id, Outcome.REJECTED, reason)
             if isinstance(found, TaskCall):
@@ -416,9 +425,9 @@ class TaskPublisher(ABC):
         groups: defaultdict[tuple[str, bool], list[TaskCall]] = defaultdict(list)
         for call in calls:
             groups[call.address.exchange, call.is_mandatory].append(call)
-        if len(groups) < 2:  # nearly always
+        if len(groups) < 2:  # This is the usual case.
             return receipts + [each for group in groups.items() for each in self._send(*group)]
-        # Side by side, so that a slow broker's time-outs do not add up.
+        # Send the groups in parallel, so that the timeouts of a slow broker do not add up.
         with ThreadPoolExecutor(len(groups)) as pool:
             for sent in pool.map(self._send, *zip(*groups.items(), strict=True)):
                 receipts += sent
@@ -439,7 +448,11 @@ class TaskPublisher(ABC):
             return unexpected_error(self._alias, error, [call.message for call in calls])
 
     def _sender_for(self, exchange: str, is_mandatory: bool) -> ConfirmingPublisher:
-        """One sender per exchange: the broker closes the channel over one that is missing."""
+        """Return the sender for this exchange.
+
+        Each exchange has its own sender, because RabbitMQ closes the channel if an exchange is
+        missing.
+        """
         with self._lock:
             if (exchange, is_mandatory) not in self._senders:
                 options = replace(self._rabbitmq_options, mandatory=is_mandatory)
@@ -448,7 +461,7 @@ class TaskPublisher(ABC):
 
     @cached_property
     def _app(self) -> Celery | None:
-        app: Any = self._options.app  # the stubs know of paths only
+        app: Any = self._options.app  # The type stubs only allow a path.
         return find_app(app) if app else None
 
     @cached_property
@@ -473,7 +486,7 @@ class TaskPublisher(ABC):
 
 
 def _outgoing(call: TaskCall) -> Outgoing:
-    """The call encoded for AMQP. Raises ``UnsendableMessage``."""
+    """Encode the task message for AMQP, or raise ``UnsendableMessage``."""
     return Outgoing(
         call.message.id,
         call.address.exchange,
@@ -484,10 +497,10 @@ def _outgoing(call: TaskCall) -> Outgoing:
 
 
 class CeleryPublisher(TaskPublisher):
-    """The publisher for Celery workers. Options: docs/howto/celery.md."""
+    """Publishes each event as a Celery task message. See docs/howto/celery.md for the options."""
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
-        """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""
+        """Parse the options, and raise ``ImproperlyConfiguredOutbox`` listing any invalid ones."""
         read, problems = read_options(alias, options)
         if problems:
             raise settings_error(problems)
@@ -495,12 +508,12 @@ class CeleryPublisher(TaskPublisher):
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
-        """What is wrong with these options, as (problem, hint)."""
+        """Return a (problem, hint) pair for each error in the options."""
         read, problems = read_options(alias, options)
         if read.app:
             try:
                 find_app(options["APP"])
-            except Exception as error:  # whatever the import of somebody's module raises
+            except Exception as error:  # Importing the project's module can raise anything.
                 where = f"OUTBOX['PUBLISHERS'][{alias!r}]['APP']"
                 problems.append(
                     (
@@ -511,14 +524,14 @@ class CeleryPublisher(TaskPublisher):
         return problems
 
     def call_of(self, message: Message) -> TaskCall | Receipt:
-        """The call of the message's task, with the event as its argument."""
+        """Return the task message for the event, or a receipt if it cannot be routed."""
         task = task_for(self._options.tasks, message.topic)
         if task is None:
             reason = "no pattern in TASKS covers its topic"
             return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
         try:
             address = address_of(self._options, self._app, task, message.topic)
-        except Exception as error:  # the app's routers are the user's code
+        except Exception as error:  # The project's task routers can raise anything.
             reason = f"the app's routing of {task!r} raised {type(error).__name__}"
             return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
         call = to_celery(message, task)

@@ -1,7 +1,7 @@
-"""Events from RabbitMQ received inside a Celery worker, beside its tasks.
+"""Receiving events from RabbitMQ alongside the tasks of a Celery worker.
 
-The worker starts ``outbox_consume`` as a process of its own, starts it again when it ends, and takes it
-along when it stops. Why a process and no thread: docs/howto/rabbitmq.md.
+The worker runs ``outbox_consume`` as a child process, restarts it if it exits, and stops it on
+shutdown. docs/howto/rabbitmq.md describes this setup.
 """
 
 from __future__ import annotations
@@ -26,27 +26,35 @@ __all__ = ["install"]
 
 logger = logging.getLogger("django_outbox.contrib.celery")
 
-#: Seconds between two checks that the receiver runs.
+#: How often to check that the receiver process is running, in seconds.
 _CHECK_INTERVAL: Final = 1.0
-#: Seconds after which a receiver has started well: the pause before the next start is short again.
+#: If a receiver has run for this many seconds, the restart delay is reset to its minimum.
 _STABLE_AFTER: Final = 60.0
 
 
 def install(
     app: Celery, *, queues: Sequence[str], consumers: Sequence[str] = (), prefetch: int = 100
 ) -> None:
-    """Have every worker of the app receive events from the queues, for the named consumers or for all.
+    """Make every worker of the Celery app run ``outbox_consume`` as a child process.
 
-    Call it in the module of the app, after the app is made; several calls are several receivers. The
-    parameters are the options of ``outbox_consume``, and so is what happens to a delivery. They are
-    looked at when a worker starts; it ends with ``ImproperlyConfiguredOutbox`` where they are wrong.
+    Call this function in the module that creates the app. Each call with different queues or
+    consumers adds another process. The names are checked when a worker starts, and the worker exits
+    with ``ImproperlyConfiguredOutbox`` if they are wrong.
+
+    :param app: The project's Celery app.
+    :param queues: The names of the queues to read.
+    :param consumers: The names of the consumers to run. By default, all consumers of the queues
+        run.
+    :param prefetch: The maximum number of messages to fetch in advance from each queue.
+    :raises ImproperlyConfiguredOutbox: ``queues`` is empty, or ``queues`` or ``consumers`` is a
+        string instead of a list.
     """
     if isinstance(queues, str) or not queues:
         raise ImproperlyConfiguredOutbox('install(): queues must be a list of names: ["ledger"].')
     if isinstance(consumers, str):
         raise ImproperlyConfiguredOutbox('install(): consumers must be a list: ["ledger"].')
 
-    # Celery knows a step by its name: the same call twice is one receiver.
+    # Celery identifies a bootstep by its name, so two identical calls start only one receiver.
     for_whom = ", ".join(consumers) or "all consumers"
 
     class Receiving(_Receiving):
@@ -57,7 +65,7 @@ def install(
 
 
 class _Receiving(bootsteps.StartStopStep):
-    """Keeps one receiver running from the worker's start to its stop."""
+    """A Celery bootstep that keeps one ``outbox_consume`` process running while the worker runs."""
 
     requires = ("celery.worker.components:Timer",)
     options: tuple[tuple[str, ...], tuple[str, ...], int]
@@ -70,34 +78,36 @@ class _Receiving(bootsteps.StartStopStep):
         self._started_at = self._restart_at = 0.0
 
     def start(self, worker: Any) -> None:
-        """Start the receiver, and look after it from now on."""
+        """Start the receiver process, and a timer that restarts it if it exits."""
         _check(*self.options)
         self._launch()
         self._timer = worker.timer.call_repeatedly(_CHECK_INTERVAL, self._restart_if_ended)
 
     def close(self, worker: Any) -> None:
-        """Have it finish the message at work, while the worker finishes its tasks."""
+        """Ask the receiver to finish its current message and exit, while the worker finishes its
+        tasks.
+        """
         if self._timer is not None:
             self._timer.cancel()
         if process := self._running:
             process.terminate()
 
     def stop(self, worker: Any) -> None:
-        """Wait for its end, as the worker waits for its tasks: until told to stop the hard way."""
+        """Wait for the receiver to exit. Kill it if the worker is told to shut down immediately."""
         while self._running:
             if compat.is_terminating():
                 self.terminate(worker)
             time.sleep(0.05)
 
     def terminate(self, worker: Any) -> None:
-        """End it at once: what it had at work is rolled back and delivered again."""
+        """Kill the receiver. Its current message is rolled back and redelivered."""
         if process := self._running:
             process.kill()
             process.wait()
 
     @property
     def _running(self) -> subprocess.Popen[bytes] | None:
-        """The receiver while it runs."""
+        """Return the receiver process if it is running, or else None."""
         return self._process if self._process and self._process.poll() is None else None
 
     def _launch(self) -> None:
@@ -113,9 +123,9 @@ class _Receiving(bootsteps.StartStopStep):
         )
 
     def _restart_if_ended(self) -> None:
-        """Start it again where it has ended, after a pause that grows while that does not help.
+        """Restart the receiver if it has exited, after a delay that grows with each failure.
 
-        ``OUTBOX["BREAKER_CAP"]`` bounds the pause, as it does those of the receiver itself.
+        ``OUTBOX["BREAKER_CAP"]`` limits the delay.
         """
         if self._running or self._process is None:
             return
@@ -137,7 +147,7 @@ class _Receiving(bootsteps.StartStopStep):
 
 
 def _check(queues: Sequence[str], consumers: Sequence[str], prefetch: int) -> None:
-    # Models stand behind it, and the module of a Celery app is loaded before Django's apps.
+    # Imported here because it needs models, and the Celery app is loaded before Django's apps.
     from django_outbox.publishers.registry import receiver_for
 
     receiver_for(queues, consumers, prefetch)

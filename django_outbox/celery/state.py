@@ -1,4 +1,4 @@
-"""What this process is doing when it calls a task, as the signals of Celery and Django report it.
+"""Tracks whether this process is a Celery worker, is retrying a task, or is running migrations.
 
 This module can be imported before Django has its settings.
 """

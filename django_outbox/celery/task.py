@@ -1,4 +1,4 @@
-"""ConsumerMixin and ConsumerTask: the task as a consumer of the inbox."""
+"""``ConsumerMixin`` and ``ConsumerTask``, which make a Celery task skip duplicate messages."""
 
 from __future__ import annotations
 
@@ -71,23 +71,25 @@ from django_outbox.text import printable
 
 logger = logging.getLogger("django_outbox.consumers.celery")
 
-# Republish a consumer task's own message: to be tried again later, or into the dead-letter queue.
+# Republishing a consumer task's message, to retry it later or to dead-letter it.
 #
-# On RabbitMQ the copy is confirmed and mandatory, and only then is the delivery acknowledged: a message
-# is in two places for a moment and never in none.
+# On RabbitMQ, the original is acknowledged only after the broker has confirmed that a queue
+# received the copy. The message can briefly exist twice, but it is never lost.
 
 
 class DeadLettered(RejectMessage):
-    """A copy of the message is in the dead-letter queue, so its delivery is to be acknowledged."""
+    """Tells the worker to acknowledge a message that was copied to the dead-letter queue."""
 
 
 def is_delivery(request: Any) -> bool:
-    """Whether the task runs for a message of a broker: not eagerly, not called as a function."""
+    """Return whether the task was delivered by a broker, rather than run eagerly or called
+    directly.
+    """
     return not (request.called_directly or request.is_eager)
 
 
 def may_be_poison(request: Any) -> bool:
-    """Whether the message, or the one that it is a copy of, was delivered before: every broker tells that much."""
+    """Return whether the message has ever been redelivered, and so may have crashed a worker."""
     if not is_delivery(request):
         return False
     was_delivered = (request.delivery_info or {}).get("redelivered")
@@ -95,15 +97,15 @@ def may_be_poison(request: Any) -> bool:
 
 
 def is_on_rabbitmq(app: Any) -> bool:
-    """Whether the app's messages come from RabbitMQ."""
+    """Return whether the app's broker is RabbitMQ."""
     return bool(app.connection_for_read().transport.driver_type == "amqp")
 
 
 def copied_headers(request: Any) -> dict[str, Any]:
-    """The headers of a copy of the message.
+    """Return the headers to use when the task's message is republished.
 
-    Without the rest of a wait that is over, and without what brokers write: RabbitMQ drops a message whose
-    x-death looks like a cycle.
+    The header for the remaining delay is removed, and so are the headers that the broker added.
+    RabbitMQ drops a message whose ``x-death`` header looks like a cycle.
     """
     headers = {
         name: value
@@ -115,9 +117,9 @@ def copied_headers(request: Any) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """The options of a call that sends this message again, with all that its broker can do.
+    """Yield the Celery options for republishing the task's message as safely as the broker allows.
 
-    What Celery would show in place of the arguments stays a constant: it would be the payload.
+    The options also replace the arguments with a placeholder in Celery's logs, to hide the payload.
     """
     options = {"argsrepr": ARGS_REPR, "kwargsrepr": KWARGS_REPR, **options}
     if not is_delivery(task.request):
@@ -140,9 +142,10 @@ def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def dead_letter(task: Any, reason: str) -> bool:
-    """Put a copy with the reason into the dead-letter queue. Raises whatever the transport raises.
+    """Publish a copy of the task's message, with the reason, to the dead-letter queue.
 
-    False: ``OUTBOX["TOPOLOGY"]`` does not have the queue it came from, so nobody knows where to.
+    Return False if there is no known dead-letter queue, because the broker is not RabbitMQ or the
+    message's queue is not in ``OUTBOX["TOPOLOGY"]``. Transport errors are not caught.
     """
     work_queue = _work_queue(task.request)
     if work_queue is None:
@@ -158,7 +161,8 @@ def dead_letter(task: Any, reason: str) -> bool:
     with sending(task, {"headers": {**copied_headers(request), **notes}}) as options:
         if "mandatory" not in options:
             return False
-        # By its name: Celery would hold the arguments against the task's, and they may be what is wrong.
+        # Send the task by name. Otherwise Celery would validate the arguments, which may be
+        # invalid.
         task.app.send_task(
             task.name,
             request.args,
@@ -166,7 +170,7 @@ def dead_letter(task: Any, reason: str) -> bool:
             **{
                 **request.as_execution_options(),
                 **options,
-                "expires": None,  # it stays until a person decides
+                "expires": None,  # A dead letter must not expire.
                 "queue": dead_letters,
                 "exchange": dead_letters.exchange.name,
                 "routing_key": dead_letters.routing_key,
@@ -176,9 +180,9 @@ def dead_letter(task: Any, reason: str) -> bool:
 
 
 def _visibility_options(connection: Any, options: dict[str, Any]) -> dict[str, Any]:
-    """The first part of a wait that is too long for a worker's memory.
+    """Return options that split a long countdown into a first wait and a remaining delay.
 
-    Redis and its like deliver again what a worker has held for longer than ``visibility_timeout``.
+    Brokers such as Redis redeliver a message that a worker holds beyond ``visibility_timeout``.
     """
     longest = compat.visibility_timeout(connection) / 2
     countdown = options.get("countdown") or 0
@@ -205,19 +209,21 @@ def _wait_options(request: Any, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _work_queue(request: Any) -> WorkQueue | None:
-    """The queue of ``OUTBOX["TOPOLOGY"]`` that the message was sent to by its name."""
+    """Return the queue in ``OUTBOX["TOPOLOGY"]`` that the message was sent to directly, or None."""
     delivery = request.delivery_info or {}
     if delivery.get("exchange") or not delivery.get("routing_key"):
         return None
     return topology().queue_of(delivery["routing_key"])
 
 
-#: Seconds that a task waits in place for its database before it gives its process to another message.
+#: How many seconds a task waits for its database before it postpones the message.
 _OUTAGE_TIMEOUT: Final = 60.0
-#: Seconds that a task holds a message whose copy the broker did not take: requeued, it comes again at once.
+#: How many seconds to wait before requeuing a message that could not be republished. The broker
+#: redelivers a requeued message immediately.
 _REQUEUE_DELAY: Final = 1.0
 
-#: What may not be changed without losing messages, and what would happen.
+#: The task options that must not be changed, each with its required value and the risk of changing
+#: it.
 _SAFE_OPTIONS = {
     "acks_late": (True, "the message would be acknowledged before its effect is committed"),
     "reject_on_worker_lost": (True, "the message of a killed process would be acknowledged"),
@@ -231,17 +237,18 @@ _MISSING = object()
 
 
 class ConsumerMixin:
-    """Makes a Celery task class a consumer: ``class BookInvoice(ConsumerMixin, Task)``.
+    """Makes a Celery task class a consumer, as in ``class BookInvoice(ConsumerMixin, Task)``.
 
-    ``run(self, message)`` is the handler. What it returns is ignored; the task's result is
+    ``run(self, message)`` is the handler. Its return value is ignored, and the task's result is
     ``"handled"``, ``"duplicate"`` or ``"stale"``. ``self.retry``, ``autoretry_for`` and time limits
-    work as in any task, and what they interrupt is rolled back. Raise ``RejectMessage`` or
-    ``PostponeMessage`` to decide yourself.
+    work as in any task, and they roll back the handler's transaction. Raise ``RejectMessage`` to
+    dead-letter the message, or ``PostponeMessage`` to have it redelivered later.
 
-    The attributes may be given to the decorator: ``@shared_task(base=ConsumerTask, topics=[…])``.
+    You can also pass the attributes to the decorator: ``@shared_task(base=ConsumerTask,
+    topics=[…])``.
     """
 
-    # Celery's own, for type checkers.
+    # Attributes of Celery's Task class, declared here for type checkers.
     app: Any
     name: Any
     request: Any
@@ -249,32 +256,35 @@ class ConsumerMixin:
     default_retry_delay: Any
     time_limit: Any
 
-    # By its name: only workers load it.
+    # Given as an import path, so that only workers import the class.
     Request: ClassVar[Any] = "django_outbox.celery.worker:ConsumerRequest"
-    #: What a message that is given up ends with: a line in the worker's log, without a traceback.
+    #: A dead-lettered message ends with this exception, which Celery logs without a traceback.
     throws = (RejectMessage,)
     acks_late = True
     reject_on_worker_lost = True
     acks_on_failure = False
     acks_on_timeout = False
-    #: What Celery below 5.7 reads in place of the two above.
+    #: Celery versions before 5.7 use this option instead of ``acks_on_failure`` and
+    #: ``acks_on_timeout``.
     acks_on_failure_or_timeout = False
     retry_on_worker_lost = False
 
-    #: The name in the inbox: keep it when the task moves. Empty: the task's name.
+    #: The name under which the inbox records processed messages. It defaults to the task's name.
+    #: Keep it unchanged when you move or rename the task.
     consumer_name: str = ""
-    #: Topic patterns that the task takes; a message of another topic is dead-lettered. Empty: all.
+    #: The topic patterns that the task handles. Messages with other topics are dead-lettered. If it
+    #: is empty, the task handles all topics.
     topics: tuple[str, ...] | list[str] = ()
     mode: Mode | str = Mode.TRANSACTIONAL
     drop_stale: bool = False
-    #: Attempts before the dead-letter exchange; None: ``max_retries + 1`` where the task has that
-    #: option, else ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``.
+    #: How many times a message is tried before it is dead-lettered. The default is ``max_retries +
+    #: 1`` if the task sets ``max_retries``, or else ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``.
     max_attempts: int | None = None
-    #: The alias that inbox row and effect are written to; None: what the routers say.
+    #: The database alias for the inbox row and the transaction. If None, the routers choose it.
     database: str | None = None
 
     def __call__(self, argument: object = _MISSING, *args: Any, **kwargs: Any) -> str:
-        """Handle the event once. Celery calls this with the event, tests may with a ``Message``."""
+        """Process the event unless it is a duplicate. Tests can pass a ``Message`` instead."""
         if isinstance(argument, Message):
             return process_once(self.declared, argument).name.lower()
         if is_delivery(self.request):
@@ -292,7 +302,7 @@ class ConsumerMixin:
                 case Postpone(delay, reason, is_outage=True) if (
                     time.monotonic() + delay.total_seconds() < deadline
                 ):
-                    # Every message that is fetched meanwhile would fail as well.
+                    # Wait here during the outage, because any other message would fail too.
                     logger.warning(
                         "%s: waiting: %s",
                         self.declared.name,
@@ -316,9 +326,9 @@ class ConsumerMixin:
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Refuse options under which messages would be lost, and have the app's workers lose none.
+        """Reject task options that could lose messages, and add ``LoseNoMessage`` to the workers.
 
-        Called by Celery.
+        Celery calls this method when it binds the task to an app.
         """
         for option, (safe, danger) in _SAFE_OPTIONS.items():
             if getattr(cls, option) is not safe:
@@ -332,7 +342,7 @@ class ConsumerMixin:
 
     @cached_property
     def declared(self) -> Consumer:
-        """This task as a consumer of the inbox."""
+        """Return the ``Consumer`` that has this task's handler and options."""
         return Consumer(
             name=self.consumer_name or self.name,
             patterns=tuple(self.topics),
@@ -345,7 +355,7 @@ class ConsumerMixin:
 
     @property
     def retry_policy(self) -> RetryPolicy:
-        """How often and how long apart the task is tried."""
+        """Return the task's maximum number of attempts and its retry delays."""
         configured = outbox_settings().consumers.retry
         limit = self.max_attempts
         option = getattr(type(self), "max_retries", None)
@@ -355,7 +365,7 @@ class ConsumerMixin:
 
     @property
     def max_retries(self) -> int:
-        """What ``self.retry`` and ``autoretry_for`` hold to, too. A task may set a number instead."""
+        """Return the limit for ``self.retry`` and ``autoretry_for``. A task can override it."""
         return self.retry_policy.max_attempts - 1
 
     def retry(
@@ -365,12 +375,14 @@ class ConsumerMixin:
         eta: datetime | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Celery's ``retry``, with the new message confirmed by the broker before this one is done.
+        """Retry the task as Celery does, but wait until the broker has confirmed the new message.
 
-        Where ``OUTBOX["TOPOLOGY"]`` has the queue, the message waits in a wait queue instead of in
-        this worker's memory. Where it could not be sent, the delivery is put back, not given up. It
-        always raises: a task that returned would be done with its message. Asked for because of an
-        error that decides by itself what becomes of the message, it raises that one.
+        If the queue is in ``OUTBOX["TOPOLOGY"]``, the message waits in a wait queue instead of in
+        the worker's memory. If the new message cannot be sent, the original is requeued.
+
+        This method always raises, even with ``throw=False``, because returning would mark the
+        message as processed. If ``exc`` is an error that does not count as an ordinary failure,
+        such as ``RejectMessage`` or a lost database connection, that error is raised instead.
         """
         if _is_no_failed_attempt(kwargs.get("exc")):
             raise kwargs["exc"]
@@ -385,22 +397,23 @@ class ConsumerMixin:
         except Reject as error:
             raise self._requeue(_reason(error)) from None
         except Retry as error:
-            error.when = wait  # for the log: the call's own countdown is none where a queue waits
+            error.when = wait  # For the log. The real countdown is 0 if a wait queue is used.
             raise
         except Ignore:
             raise
         except MaxRetriesExceededError:
-            # Its text holds the arguments, so the payload.
+            # The text of this error contains the task's arguments, which include the payload.
             raise RejectMessage("no retries are left") from None
         except Exception:
-            # The handler's own error: no retries left, or called outside of a worker.
+            # Celery re-raised the handler's error, because no retries are left or this is not a
+            # worker.
             self.request.outbox_gave_up = True
             raise
 
     def _attempt(
         self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[Result, Exception | None]:
-        """Make one attempt; its result, and the error that it ended with."""
+        """Make one attempt, and return its result and its exception, if there was one."""
         message: Message | None = None
         try:
             message = self._message(argument, args, kwargs)
@@ -409,7 +422,7 @@ class ConsumerMixin:
             if may_be_poison(self.request):
                 return self._process_recorded(message), None
             return self._process(message), None
-        # Celery logs these with all that led to them, whose texts may hold values.
+        # Celery logs these exceptions with their causes, whose texts may contain personal data.
         except Retry as error:
             raise _without_values(error) from None
         except Reject as error:
@@ -430,8 +443,8 @@ class ConsumerMixin:
         try:
             return process_once(self.declared, message)
         except SystemExit:
-            # It ends a process of the pool, whose worker notices. A thread's end nobody would notice, and
-            # the message would never be acknowledged.
+            # In the main thread, SystemExit ends the pool process, and the worker notices that. In
+            # another thread, nothing would notice, and the message would never be acknowledged.
             if threading.current_thread() is threading.main_thread():
                 raise
             return Failed(Failure.RAISED, "SystemExit")
@@ -444,7 +457,7 @@ class ConsumerMixin:
             self._check_prefetch(time.monotonic() - began)
 
     def _check_prefetch(self, seconds: float) -> None:
-        """Warn where the last message that the worker fetches for this process would wait too long."""
+        """Log a warning if the prefetched messages would exceed RabbitMQ's consumer timeout."""
         fetched = self.app.conf.worker_prefetch_multiplier
         if not fetched or not is_delivery(self.request):
             return
@@ -469,11 +482,13 @@ class ConsumerMixin:
             )
 
     def _process_recorded(self, message: Message) -> Result:
-        """Process what may be a poison message: see ``AttemptRecord``."""
-        # In every pool but prefork a task's crash ends the worker itself, with the acks that it has not sent yet.
+        """Process a redelivered message, and record the attempt so that a crash can be detected."""
+        # In every pool except prefork, a crash stops the whole worker, and its unsent
+        # acknowledgements are lost.
         is_kept = not compat.is_pool_process()
         record = AttemptRecord(message, (self.declared,), f"at work: {self.declared.name}", is_kept)
-        # An outage that is waited for in place may have kept this delivery's own record from being deleted.
+        # After waiting out an outage, this delivery's own record may still exist. Do not treat it
+        # as a crash.
         if not getattr(self.request, "outbox_recorded", False) and (
             unfinished := record.unfinished(self.retry_policy.max_attempts)
         ):
@@ -512,20 +527,24 @@ class ConsumerMixin:
 
     @property
     def _attempts(self) -> int:
-        """How often it was tried, this attempt included.
+        """Return the number of the current attempt, starting at 1.
 
-        Not by its deliveries: the broker counts those too that a worker had only fetched in advance.
+        The broker's delivery count is not used, because it includes messages that were only
+        prefetched.
         """
         return int(self.request.retries or 0) + 1
 
     @property
     def _outage_timeout(self) -> float:
-        """Seconds to wait in place for the database: a hard time limit would charge the message."""
+        """Return how many seconds to wait for the database.
+
+        The wait must end before the hard time limit, which would count as a failed attempt.
+        """
         limit = (self.request.timelimit or (None,))[0] or self.time_limit
         return min(_OUTAGE_TIMEOUT, limit / 2) if limit else _OUTAGE_TIMEOUT
 
     def _send_again(self, delay: timedelta, *, is_counted: bool) -> NoReturn:
-        """Send the message again and end this delivery: raises ``Retry``."""
+        """Republish the message with a delay, and end the task by raising ``Retry``."""
         countdown = delay.total_seconds()
         if is_counted or not is_delivery(self.request):
             raise self.retry(countdown=countdown)
@@ -540,7 +559,7 @@ class ConsumerMixin:
         raise Retry(f"Postponed for {countdown:.1f} s", sig=signature)
 
     def _give_up(self, reason: str, error: Exception | None) -> Exception:
-        """What to raise for a message that is not to be tried again."""
+        """Log and dead-letter the message, and return the exception that the task should raise."""
         logger.error(
             "%s: message %r is given up: %s",
             self.declared.name,
@@ -550,14 +569,15 @@ class ConsumerMixin:
         )
         if not is_delivery(self.request):
             return error or RejectMessage(reason)
-        # The handler's own error is not raised: Celery would log its text, which may hold values.
+        # Do not raise the handler's own error. Celery would log its text, which may contain
+        # personal data.
         details = "" if error is None else error_message(error)
         result = printable(reason)
         if details not in result:
             result += f": {details}"
         try:
             return DeadLettered(result) if dead_letter(self, reason) else RejectMessage(result)
-        except Exception as trouble:  # each transport has errors of its own
+        except Exception as trouble:  # Each kombu transport raises its own errors.
             logger.warning(
                 "%s: message %r is rejected, without the reason in its headers: %s",
                 self.declared.name,
@@ -568,21 +588,28 @@ class ConsumerMixin:
             return RejectMessage(result)
 
     def _requeue(self, reason: str) -> Reject:
-        """What to raise where the broker did not take the message; after a moment, for it comes at once."""
+        """Return the exception that requeues the message, after a pause to avoid a busy loop."""
         with contextlib.suppress(SoftTimeLimitExceeded):
             time.sleep(_REQUEUE_DELAY)
         return Reject(f"the message could not be sent again: {reason}", requeue=True)
 
 
 class ConsumerTask(ConsumerMixin, Task):  # type: ignore[misc, type-arg] # generic in the stubs only
-    """The base of a consumer: ``@shared_task(base=ConsumerTask, bind=True, name="ledger.book")``."""
+    """The base class for a Celery task that consumes events and skips duplicates.
+
+    Use it as ``@shared_task(base=ConsumerTask, bind=True, name="ledger.book")``. See
+    ``ConsumerMixin`` for the options.
+    """
 
     abstract = True
 
 
 @cache
 def _count_repeats() -> None:
-    """Once in each process of a worker: those of a pool are forked from one that handles nothing."""
+    """Start summarizing repeated log records, once per process and until it shuts down.
+
+    This happens at the first task, because pool processes are forked from one that runs no tasks.
+    """
     counting = contextlib.ExitStack()
     counting.enter_context(counting_repeats())
     worker_process_shutdown.connect(lambda **kwargs: counting.close(), weak=False)
@@ -590,14 +617,15 @@ def _count_repeats() -> None:
 
 @cache
 def _prefetch(fetched: int, timeout: float) -> Prefetch:
-    """How long messages take in this process, whichever tasks they are for."""
+    """Return the ``Prefetch`` object that measures the run times of all tasks in this process."""
     return Prefetch(fetched, 1, timeout)
 
 
 def _is_no_failed_attempt(error: object) -> bool:
-    """Whether Celery is not to count the error as a failed attempt, as ``autoretry_for=(Exception,)`` would.
+    """Return whether the error must not use up a retry, even with ``autoretry_for=(Exception,)``.
 
-    The handler has decided, a database or a key provider is down, or the database took the transaction back.
+    This is true if the handler rejected or postponed the message, if a database or a key provider
+    is down, or if the database aborted the transaction.
     """
     if isinstance(error, RejectMessage | PostponeMessage):
         return True
@@ -611,7 +639,7 @@ def _seconds_until(eta: datetime) -> float:
 
 
 def _without_values(retry: Any) -> Any:
-    """Celery logs and stores the error for which a task is retried, whose text may hold values."""
+    """Replace the cause of a ``Retry`` with a summary, so that Celery logs no personal data."""
     if isinstance(retry.exc, BaseException):
         compat.replace_retry_cause(retry, error_summary(retry.exc))
     return retry

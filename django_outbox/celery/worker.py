@@ -1,4 +1,4 @@
-"""What a Celery worker does so that it loses no consumer task: before there is a task, and when its process dies."""
+"""Worker extensions that keep invalid messages and crashed processes from causing message loss."""
 
 from __future__ import annotations
 
@@ -18,20 +18,21 @@ from django_outbox.logs import class_name
 
 logger = logging.getLogger("django_outbox.consumers.celery")
 
-# What the worker does with a message before it has a task: nobody's message may end the worker or be lost.
+# Validating messages before Celery turns them into tasks.
 #
-# Celery trusts task messages. A body that is no list of three ends the whole worker with an error, and
-# comes back to end the next one; on Redis a missing id counts as a lost connection, again and again;
-# what cannot be decoded is acknowledged, so it is gone. Here all of these are rejected, to the queue's
-# dead-letter exchange where there is one. No body is logged: it may hold values.
+# Celery trusts task messages. A body that is not a list of three items crashes the worker, and is
+# then redelivered and crashes the next one. On Redis, a missing id is repeatedly treated as a lost
+# connection. A message that cannot be decoded is acknowledged and lost. The code below rejects all
+# such messages, so they go to the queue's dead-letter exchange if it has one. Bodies are never
+# logged, because they may contain personal data.
 
 _HIDDEN: Final = b"(not shown: it may hold personal values)"
 
 
 class LoseNoMessage(bootsteps.Step):
-    """A step of the worker's consumer, for all tasks of the app.
+    """A Celery bootstep that rejects malformed messages for all tasks of the app.
 
-    It rejects what Celery trips over, and takes a Redis that refuses to write for an outage.
+    It also makes the worker reconnect instead of exiting if Redis refuses writes.
     """
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
@@ -39,10 +40,11 @@ class LoseNoMessage(bootsteps.Step):
         compat.guard_consumer(
             consumer, partial(_on_message, consumer), partial(_on_decode_error, consumer)
         )
-        # Tasks compare it with how long they take, and --prefetch-multiplier is not in the configuration.
+        # Consumer tasks read this setting, but Celery does not copy --prefetch-multiplier into it.
         consumer.app.conf.worker_prefetch_multiplier = consumer.prefetch_multiplier
         if consumer.conninfo.transport.driver_type == "redis":
-            # That it is full or read-only is an answer, for which Celery would end the worker.
+            # A full or read-only Redis causes a channel error, which would otherwise stop the
+            # worker.
             compat.reconnect_on_channel_errors(consumer)
 
 
@@ -58,7 +60,7 @@ def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any) -> An
             return handle(message)
         except MemoryError:
             raise
-        except Exception as error:  # what Celery trips over depends on its version
+        except Exception as error:  # The errors depend on the Celery version.
             if message.acknowledged or _is_lost_connection(error, consumer):
                 raise
             fault = f"the worker cannot make a task of it: {class_name(error)}"
@@ -66,19 +68,19 @@ def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any) -> An
 
 
 def _is_lost_connection(error: Exception, consumer: Any) -> bool:
-    # For Redis, kombu counts KeyError among them. Here it is a header that the message does not have.
+    # On Redis, kombu treats KeyError as a connection error. Here it means that a header is missing.
     return isinstance(error, consumer.connection_errors) and not isinstance(error, KeyError)
 
 
 def _task_and_fault(message: Any) -> tuple[str, str]:
-    """Which task a message names, and what is wrong with it; empty: nothing that can be seen here."""
+    """Return the message's task name, and a description of its defect or "" if it looks valid."""
     task = message.headers.get("task")
     try:
         body = message.payload
-    except Exception as error:  # whatever the decoder of its content type raises
+    except Exception as error:  # Each content type's decoder raises its own errors.
         return str(task), f"its body cannot be decoded: {class_name(error)}"
     if task is None and isinstance(body, Mapping):
-        task = body.get("task")  # Celery's first protocol
+        task = body.get("task")  # Celery's protocol 1 has the name in the body.
     if not isinstance(task, str):
         return "", "it names no task"
     return task, _fault_of_body(body)
@@ -114,13 +116,13 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
 
 
 class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
-    """The worker's view of one delivery to a consumer task: when it is acknowledged.
+    """A Celery ``Request`` that decides when the message of a consumer task is acknowledged.
 
-    Celery requeues the message of a lost process or of a hard time limit, at once and without end. The
-    task itself brings it to an end: see ``ConsumerMixin._process_recorded``.
+    After a lost process or a hard time limit, Celery requeues the message immediately and without
+    limit. ``ConsumerMixin._process_recorded`` limits these attempts.
 
-    Only the inbox decides what is a duplicate. The task id is the event's, so a success that Celery finds under
-    it in the result backend may be another task's.
+    Only the inbox decides whether a message is a duplicate. The task id is the event's id, so a
+    successful result under that id in the result backend may belong to another task.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -128,30 +130,31 @@ class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
         request: Any = self.request_dict
         delivery = request["delivery_info"]
         if delivery["redelivered"] and self.task.app.conf.worker_deduplicate_successful_tasks:
-            # Celery skips only redelivered tasks. The task learns of the redelivery by the header.
+            # Celery only skips redelivered tasks, so hide the flag. A header tells the task about
+            # the redelivery.
             delivery["redelivered"], request[POISON] = False, 1
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         error = getattr(exc_info.exception, "exc", exc_info.exception)
         if isinstance(error, DeadLettered):
-            self.acknowledge()  # its copy is where it belongs
+            self.acknowledge()  # A copy is already in the dead-letter queue.
         return super().on_failure(exc_info, *args, **kwargs)
 
     def reject(self, requeue: bool = False) -> None:
-        if not self.acknowledged:  # Celery rejects a hard time limit twice
+        if not self.acknowledged:  # After a hard time limit, Celery calls reject() twice.
             super().reject(requeue=requeue)
 
 
-# Which queues the consumer tasks of the loaded Celery app read, for the system checks.
+# Finding the queues of the consumer tasks, for the system checks.
 
-#: What a task may say itself of where its messages come from.
+#: The task attributes that affect routing.
 _OF_A_TASK: Final = ("queue", "exchange", "routing_key")
 
 
 def queues_of_tasks() -> Iterator[tuple[str, str, Mapping[str, Any]]]:
-    """Of each consumer task that is registered: its name, its queue, and that queue's arguments.
+    """Yield the name, the queue and the queue's arguments of each registered consumer task.
 
-    As the app describes its queues; what the broker has may differ.
+    The values come from the app's configuration, so the actual queue on the broker may differ.
     """
     app: Any = current_app
     for name, task in sorted(app.tasks.items()):
@@ -162,6 +165,6 @@ def queues_of_tasks() -> Iterator[tuple[str, str, Mapping[str, Any]]]:
         try:
             queue = app.amqp.router.route(options, name).get("queue")
         except QueueNotFound:
-            continue  # the worker says so when it starts
+            continue  # The worker reports this error when it starts.
         if queue is not None:
             yield name, queue.name, queue.queue_arguments or {}

@@ -1,7 +1,7 @@
-"""Receive, dedupe, handle, acknowledge.
+"""The public API for receiving messages and processing each of them only once.
 
-The public names are imported on first use (PEP 562): ``consumers.py`` modules need only the
-decorator, which touches neither models nor settings.
+The names are imported on first use (PEP 562), so that a ``consumers.py`` module can import
+``@consumer`` without loading models or settings.
 """
 
 from __future__ import annotations

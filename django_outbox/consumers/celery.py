@@ -1,4 +1,4 @@
-"""Celery tasks as consumers, for imports: docs/howto/celery.md."""
+"""The public import path of ``ConsumerTask`` and ``ConsumerMixin``. See docs/howto/celery.md."""
 
 from django_outbox.celery.task import ConsumerMixin, ConsumerTask
 

@@ -1,4 +1,7 @@
-"""The transaction of a consumer's effect, which tells a failed ``on_commit`` callback from a failed commit."""
+"""The transaction in which a consumer's handler runs.
+
+It distinguishes an error in an ``on_commit`` callback from a failed commit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Dead letters: messages that consumers gave up, where their broker keeps them. The contract of every broker. Pure."""
+"""The broker-independent interface for reading, requeuing and discarding dead letters.
+
+A dead letter is a message that a consumer could not process and that the broker keeps in a separate
+queue. This module does no I/O itself.
+"""
 
 from __future__ import annotations
 
@@ -19,28 +23,28 @@ from django_outbox.messages import event_identity
 
 
 class Decision(Enum):
-    """What becomes of one dead letter."""
+    """The action to take on one dead letter."""
 
     KEEP = auto()
-    """It stays where it is."""
+    """Leave the message in the dead-letter queue."""
     REQUEUE = auto()
-    """Back to the queue where it was given up, its attempts forgotten."""
+    """Move the message back to its original queue, and reset its attempt count."""
     DISCARD = auto()
-    """Nobody receives it."""
+    """Delete the message without delivering it."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """One message that was given up. ``repr`` shows nothing of its content."""
+    """One message in a dead-letter queue. Its ``repr`` does not show the message's content."""
 
     id: UUID
-    """As consumers know it; of a message without an id, one that is made from its body."""
+    """The message id that consumers use. If the message has no id, one is derived from its body."""
     topic: str
-    """Of a call of a Celery task that is no event, the task's name."""
+    """The message's topic, or the task name if it is a Celery task message without an event."""
     reason: str
-    """Holds no value of the message."""
+    """Why the message was dead-lettered. The text contains no values from the payload."""
     queue: str
-    """Where it was given up; empty where nobody knows."""
+    """The queue from which the message was dead-lettered, or an empty string if it is unknown."""
     given_up_at: datetime | None
     properties: ReceivedProperties = field(repr=False)
     body: bytes = field(repr=False)
@@ -48,45 +52,46 @@ class DeadLetter:
 
 @dataclass(slots=True)
 class Visit:
-    """What one pass through a queue of dead letters has seen and done."""
+    """The counts from one scan of a dead-letter queue."""
 
     total: int
-    """How many there were when it began."""
+    """The number of dead letters in the queue when the scan started."""
     seen: int = 0
     requeued: int = 0
     discarded: int = 0
     refused: Counter[str] = field(default_factory=Counter)
-    """Those that were to be requeued and stayed, by the reason."""
+    """The number of dead letters that could not be requeued, for each reason."""
     interruption: str = ""
-    """Why it ended early. What was done stays done, and the rest stays where it is."""
+    """Why the scan ended early, if it did. Changes made up to that point are not undone."""
 
 
 class DeadLetterStore(Protocol):
-    """The dead letters of one broker.
+    """Access to the dead-letter queues of one broker.
 
-    ``DeadLettersUnavailable`` says that a queue cannot be looked at, or not without harm; any other
-    ``OutboxError`` that none of them can, since the broker does not answer.
+    The methods raise ``DeadLettersUnavailable`` if one queue cannot be read safely. They raise
+    another ``OutboxError`` if the whole broker is unreachable.
     """
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """The queues that hold dead letters: of all queues that consumers read, or of the named ones."""
+        """Return the dead-letter queues of the named queues, or of all queues if none are named."""
         ...
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """How many letters wait in each queue, without those that somebody looks at just now.
+        """Return the number of dead letters in each queue.
 
-        None: there is no such queue, or it may not be looked at.
+        Messages that another process is currently reading are not counted. The count is None if the
+        queue does not exist or may not be read.
         """
         ...
 
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Ask ``decide`` about each letter, the oldest first, at most ``most``, and do what it says.
+        """Call ``decide`` for each dead letter, oldest first, and apply the returned decision.
 
-        However often letters are looked at, none is lost by it. One that is requeued is taken away here
-        when the broker has confirmed it there: at worst it is in both places. What is given up meanwhile is
-        left for the next visit.
+        At most ``most`` dead letters are read. Reading never loses a message. A requeued message is
+        removed only after the broker has confirmed its copy, so at worst it is in both queues.
+        Messages that are dead-lettered during the scan are left for the next scan.
         """
         ...
 
@@ -101,7 +106,7 @@ class SeveralStores:
     def __init__(self, stores: Mapping[str, DeadLetterStore]) -> None:
         self._stores = stores
         self._places: dict[str, tuple[str, str]] = {}
-        """The name shown to users -> (alias, the name on that broker)."""
+        """Maps the queue name shown to users to the publisher alias and the name on that broker."""
         self._outages: dict[str, str] = {}
         for alias, store in stores.items():
             for queue in store.queues():
@@ -127,7 +132,7 @@ class SeveralStores:
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Visit the queue on its broker. If one of several brokers is down, only its queues are unavailable."""
+        """Scan the queue on its broker. If that broker is down, the other brokers remain usable."""
         alias, name = self._place(queue)
         if alias not in self._outages:
             try:
@@ -147,7 +152,7 @@ class SeveralStores:
         return next(iter(self._stores)), name
 
     def _named(self, name: str) -> list[str]:
-        """Return the dead-letter queues that a name stands for: one on each broker that has such a work queue."""
+        """Return the dead-letter queues for this name, one per broker that has such a queue."""
         if name in self._places:
             return [name]
         alias, queue = self._place(name)
@@ -157,7 +162,7 @@ class SeveralStores:
         return found or [name.removesuffix(queue) + self._stores[alias].queues([queue])[0]]
 
 
-# What is known of a letter.
+# Building a DeadLetter from a received message.
 
 
 def letter_of(
@@ -169,12 +174,16 @@ def letter_of(
     queue: object = None,
     time: object = None,
 ) -> DeadLetter:
-    """The dead letter that was read. The keywords are the broker's own notes: a consumer's headers go first."""
+    """Build a ``DeadLetter`` from a message that was read from a dead-letter queue.
+
+    The keyword arguments are what the broker recorded about the message. Headers that a consumer
+    added take precedence over them.
+    """
     headers = properties.headers
     try:
         message = from_amqp(properties, body, routing_key=routing_key)
         message_id, topic = message.id, message.topic
-    except MalformedMessage:  # which may be why it is here; or it calls a task, and is no event
+    except MalformedMessage:  # It is malformed, or it is a task message without an event.
         name = text_of(properties.message_id, headers.get("id")) or sha256(body).hexdigest()
         message_id = event_identity("", name)
         topic = text_of(headers.get("task"), properties.type, routing_key)
@@ -190,7 +199,7 @@ def letter_of(
 
 
 def text_of(*values: object) -> str:
-    """The first of them that is a text, and not empty."""
+    """Return the first value that is a non-empty string, or an empty string if there is none."""
     return next((value for value in values if isinstance(value, str) and value), "")
 
 

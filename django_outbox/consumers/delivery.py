@@ -1,8 +1,9 @@
-"""What every receiver does between taking a delivery and settling it: handle the message, decide its disposition.
+"""Run a consumer for a received message, and decide what the broker should do with the message.
 
-A receiver (receiver.py) takes messages from its broker, hands them to ``deliver``, and carries out the
-dispositions that come back. A Celery task (celery/task.py) also minds Celery's own ways to end an attempt, so it
-puts the same steps together itself: ``process_once``, ``failure_of``, ``disposition_of``.
+That decision is called the disposition: acknowledge, retry, postpone or dead-letter. A receiver
+(receiver.py) reads messages from its broker, passes them to ``deliver``, and applies the returned
+dispositions. A Celery task (celery/task.py) must also handle Celery's retries and time limits, so
+it calls ``process_once``, ``failure_of`` and ``disposition_of`` itself.
 """
 
 from __future__ import annotations
@@ -71,10 +72,10 @@ logger = logging.getLogger("django_outbox.consumers")
 
 
 def deliver(consumer: Consumer, message: Message) -> Disposition:
-    """Process the message and decide what its receiver does with the delivery.
+    """Process the message, and return whether to acknowledge, retry, postpone or dead-letter it.
 
-    Raises nothing that the handler raises, except ``KeyboardInterrupt``. When this returns,
-    the effect is committed or rolled back.
+    Exceptions from the handler are not raised, except for ``KeyboardInterrupt``. When this function
+    returns, the handler's transaction has been committed or rolled back.
     """
     return dispose(consumer, message, attempt(consumer, message))
 
@@ -82,9 +83,10 @@ def deliver(consumer: Consumer, message: Message) -> Disposition:
 def deliver_batch(
     consumer: Consumer, messages: Sequence[Message], *, in_order: bool = False
 ) -> list[Disposition]:
-    """``deliver`` for a consumer that takes lists: one disposition a message, in their order.
+    """Process the messages with a batch consumer, and return one disposition per message.
 
-    With ``in_order`` those behind the first that comes again are left alone, and have none.
+    With ``in_order``, processing stops at the first message that must be redelivered. The messages
+    after it get no disposition.
     """
     report = partial(report_failure, consumer)
     results = process_batch(consumer, messages, report, in_order=in_order)
@@ -95,7 +97,7 @@ def deliver_batch(
 
 
 def attempt(consumer: Consumer, message: Message) -> Result:
-    """Process the message once. What the handler raises is reported: see ``report_failure``."""
+    """Process the message once. If the handler raises, report and return the failure."""
     try:
         return process_once(consumer, message)
     except BaseException as error:
@@ -107,9 +109,9 @@ def attempt(consumer: Consumer, message: Message) -> Result:
 
 
 def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition:
-    """The disposition of a delivery after this result, by the consumer's retry policy, and a line in the log."""
+    """Apply the consumer's retry policy to the result, and log and return the disposition."""
     if isinstance(result, Processed):
-        if logger.isEnabledFor(logging.DEBUG):  # this is every message
+        if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
             logger.debug(
                 "%s: %s: %s",
                 consumer.name,
@@ -119,7 +121,8 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
             )
         return Ack(result)
     disposition = disposition_of(result, message.attempt, retry_policy(consumer))
-    # A dead letter is logged by the receiver: another consumer of the message may want it again.
+    # Dead-lettering is logged by the receiver, because another consumer of the same message may
+    # still ask for a retry.
     if not isinstance(disposition, Ack | GiveUp):
         logger.info(
             "%s: %s: again in %.1f s: %s",
@@ -133,9 +136,9 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
 
 
 def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
-    """The disposition of a message whose topic no consumer takes.
+    """Return the disposition of a message whose topic no consumer handles.
 
-    In an ordered queue it would hold up the ones behind it, so there it does not come again.
+    In an ordered queue, the message is not retried, because it would block later messages.
     """
     reason = f"topic {message.topic!r} is taken by no consumer of this queue"
     if is_ordered:
@@ -160,7 +163,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
 
 
 def retry_policy(consumer: Consumer) -> RetryPolicy:
-    """How often and how soon this consumer's failed deliveries are repeated."""
+    """Return the consumer's maximum number of attempts and its retry delays."""
     policy = outbox_settings().consumers.retry
     if consumer.max_attempts is None:
         return policy
@@ -170,7 +173,7 @@ def retry_policy(consumer: Consumer) -> RetryPolicy:
 def report_failure(
     consumer: Consumer, message: Message, error: BaseException, failed: Failed
 ) -> None:
-    """Log what a handler raised, and send ``signals.consumer_failed``."""
+    """Log the handler's exception, and send the ``consumer_failed`` signal."""
     is_unexpected = failed.failure is Failure.RAISED
     logger.warning(
         "%s: %s (%r), attempt %d: %s\n%s" if is_unexpected else "%s: %s (%r), attempt %d: %s%s",
@@ -202,38 +205,41 @@ def _extra(event: str, consumer: Consumer, message: Message, **more: str) -> dic
     }
 
 
-# Poison messages: one that ends the process of its worker runs out of attempts like any other that fails.
+# Poison messages. A message that crashes its worker must run out of attempts like any other failing
+# message.
 #
-# A broker tells how often a delivery came back; restarts, neighbours and lost connections cause that as well.
-# So an attempt on a message that came back has a row in the inbox's table, committed before the handler is
-# called and deleted with the result. A row that is found is of an attempt that ended its process, or that a
-# worker is still at, whose connection to the broker was lost.
+# The broker's redelivery count is not enough, because restarts, crashes caused by other messages
+# and lost connections increase it too. So each attempt on a redelivered message is recorded as a
+# row in the inbox table. The row is committed before the handler is called, and deleted when the
+# attempt has a result. If such a row already exists, either that attempt crashed its process, or it
+# is still running in a worker that lost its broker connection.
 
-#: How long a message waits while another worker may be at it.
+#: How long to postpone a message that another worker may still be processing.
 _ASK_AGAIN: Final = timedelta(seconds=5)
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptRecord:
-    """The record of the attempt on one delivery.
+    """A database row that marks an attempt as started, so that a crash can be detected later.
 
-    A database that is away stops nothing here: the attempt itself will find out.
+    Database errors are ignored here, because the attempt itself will report the outage.
     """
 
     message: Message = field(repr=False)
     consumers: Sequence[Consumer]
     name: str
-    """Stands where inbox rows have their consumer: each queue or task has a record of its own."""
+    """The value of the row's ``consumer`` column. Each queue or task has its own record."""
     is_kept: bool = False
-    """Whether the record of an attempt that ended its process stays until the next attempt, or until it is pruned.
+    """Whether the record of a crashed attempt is kept until the next attempt or until pruning.
 
-    For receivers that cannot flush their acks: a delivery whose ack is lost would make the same attempt again.
+    Receivers that cannot flush their acknowledgements need this. Otherwise, a message whose
+    acknowledgement was lost would repeat the same attempt.
     """
 
     def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
-        """The number of the attempt that was recorded before and has no result, and what became of it.
+        """Return the number and the outcome of an earlier attempt that started but did not finish.
 
-        None: there is none, and the message can be handled.
+        Return None if there is no such attempt, in which case the message can be handled.
         """
         with self._in_tenant() as is_active:
             return self._unfinished(max_attempts) if is_active else None
@@ -242,7 +248,8 @@ class AttemptRecord:
         attempt = self._recorded_attempt()
         if not attempt or (self.is_kept and attempt < self.message.attempt):
             return None
-        # In this order: what is committed in between is found by the second.
+        # Check the locks first. If another worker commits between the two checks, the second one
+        # sees it.
         at_work = any(self._is_locked(each) for each in self.consumers)
         missing = [each for each in self.consumers if not self._is_processed(each)]
         if missing and (at_work or (attempt >= max_attempts and self._may_be_at_work(missing))):
@@ -257,7 +264,7 @@ class AttemptRecord:
 
     @contextmanager
     def recorded(self, attempt: int) -> Iterator[None]:
-        """Record the attempt that is made in this block. What ends the process leaves the record."""
+        """Record the attempt while the block runs. If the process crashes, the record remains."""
         with (
             self._in_tenant() as is_active,
             self._recorded(attempt) if is_active else nullcontext(),
@@ -299,14 +306,14 @@ class AttemptRecord:
         return 0
 
     def _is_locked(self, consumer: Consumer) -> bool:
-        """Whether a transaction that is open elsewhere has inserted the consumer's inbox row."""
+        """Return whether another open transaction has inserted the consumer's inbox row."""
         database = database_for(inbox_alias(consumer))
         row = {"message_id": self._message_id}
         try:
             with database.rolled_back():
                 database.insert_new(inbox_name(consumer), [row])
         except (DatabaseError, MessageInProgress):
-            # Also where nobody can tell: the database is away, or SQLite's file is locked.
+            # Also assume a lock if the database is down or the SQLite file is locked.
             return True
         return False
 
@@ -314,11 +321,15 @@ class AttemptRecord:
         try:
             processed = inbox_for(inbox_alias(consumer), consumer.mode)
             return processed.contains(inbox_name(consumer), self.message)
-        except Exception:  # a cache that is away raises errors of its own
+        except Exception:  # Each cache backend raises its own errors when it is down.
             return False
 
     def _may_be_at_work(self, consumers: Sequence[Consumer]) -> bool:
-        """Whether a consumer in mode "seen", which locks nothing, has had less time than the broker gives it."""
+        """Return whether a consumer with ``mode="seen"`` may still be running the attempt.
+
+        Such a consumer holds no lock, so it counts as running until the consumer timeout has
+        passed.
+        """
         if all(each.mode is not Mode.SEEN for each in consumers):
             return False
         timeout = outbox_settings().consumers.consumer_timeout
@@ -346,16 +357,17 @@ class AttemptRecord:
         return rows.filter(consumer=self.name[:100], message_id=self._record_id)
 
 
-# Batches: many messages in one transaction, taken apart where one of them is bad.
+# Batches: many messages are processed in one transaction.
 #
-# The handler gets a list and makes its effect set-based; the inbox rows are one statement. When the
-# handler raises, everything is rolled back and the halves are tried on their own, down to the message
-# that is at fault: its neighbours are processed and only it is charged.
+# The handler receives a list, and all inbox rows are inserted with one statement. If the handler
+# raises, the transaction is rolled back and each half of the batch is tried separately, until the
+# failing message is found. The other messages are processed, and an attempt is counted only for the
+# failing one.
 
-#: Seconds to wait for each part of a batch in which another worker has been at a message for too long.
+#: The lock timeout, in seconds, for the parts of a batch that has already timed out on a lock.
 _SHORT_LOCK_TIMEOUT = 0.1
 
-#: Told of each message at fault, with what was raised and what that means.
+#: A callback that receives each failing message, its exception and the classified failure.
 OnFailure: TypeAlias = Callable[[Message, BaseException, Failed], object]
 
 
@@ -366,14 +378,14 @@ def process_batch(
     *,
     in_order: bool = False,
 ) -> list[Result]:
-    """Process the messages for a consumer that takes lists; their results, in their order.
+    """Process the messages with a batch consumer, and return their results in the same order.
 
-    The handler is called with the new ones in the order they came, at most ``declared.batch`` at a
-    time. It raises nothing that a handler raises: that is a Failed of the message at fault. Where the
-    database is away, every message is a Failed of that kind and none is charged.
+    The handler receives the messages that are not duplicates, in their original order and at most
+    ``declared.batch`` at a time. One call never contains messages of two tenants.
 
-    With ``in_order`` nothing behind the first message that comes again is processed, or has a result.
-    One call of the handler never has messages of two tenants.
+    If the handler raises, the result of the failing message is a ``Failed``. If the database is
+    down, every message gets a ``Failed`` for which no attempt is counted. With ``in_order``, the
+    messages after the first one that must be redelivered are not processed and get no result.
     """
     results: dict[int, Result] = {}
     for group in _by_tenant(messages, in_order=in_order):
@@ -394,12 +406,12 @@ def process_batch(
     return [results[position] for position in sorted(results)]
 
 
-#: Messages with their positions among those received.
+#: A list of messages, each with its position in the received batch.
 _Group: TypeAlias = list[tuple[int, Message]]
 
 
 def _by_tenant(messages: Sequence[Message], *, in_order: bool) -> list[_Group]:
-    """Split the messages by tenant. With ``in_order``, only neighbours are grouped."""
+    """Split the messages by tenant. With ``in_order``, only consecutive messages are grouped."""
     if in_order:
         runs = groupby(enumerate(messages), key=lambda each: tenant_of(each[1]))
         return [list(run) for _, run in runs]
@@ -427,7 +439,7 @@ def _read_and_process(batch: _Batch, group: _Group, *, in_order: bool) -> None:
 
 
 class _BatchItem:
-    """One message with its position among those received, and its inbox row."""
+    """One message of a batch, with its position in the batch and its inbox row."""
 
     __slots__ = ("message", "position", "row")
 
@@ -438,11 +450,11 @@ class _BatchItem:
 
 
 class _Batch:
-    """The results so far, by position, and whether it makes sense to go on."""
+    """The state of a batch that is being processed, including the result of each message so far."""
 
     def __init__(self, declared: Consumer, on_failure: OnFailure, *, in_order: bool) -> None:
         self.is_over = False
-        """Whether order keeps what is left from being processed."""
+        """Whether processing has stopped, because later messages must wait for a failed one."""
         self._in_order = in_order
         self.declared = declared
         self.alias = inbox_alias(declared)
@@ -454,7 +466,7 @@ class _Batch:
         self._lock_timeout = INBOX_LOCK_TIMEOUT
 
     def fail(self, position: int, message: Message, error: BaseException) -> None:
-        """Note what one message's error means, and tell of it."""
+        """Store the failure as the message's result, and call the failure callback."""
         self.results[position] = failed = failure_of(error, self.alias)
         self._on_failure(message, error, failed)
         if self._in_order:
@@ -462,7 +474,7 @@ class _Batch:
             self.is_over = not isinstance(disposition, GiveUp)
 
     def fail_all(self, group: _Group, error: Exception) -> None:
-        """Record the same error for each message, as far as their order allows."""
+        """Record the same error for each message. If order matters, stop at the first retry."""
         for position, message in group:
             if not self.is_over:
                 self.fail(position, message, error)
@@ -473,13 +485,13 @@ class _Batch:
         return self._outage is not None
 
     def process_all(self, received: Sequence[_BatchItem]) -> None:
-        """Process them, no more at a time than the consumer takes."""
+        """Process the messages in groups no larger than the consumer's batch size."""
         size = self.declared.batch or 1
         for start in range(0, len(received), size):
             self.process(received[start : start + size])
 
     def process(self, received: Sequence[_BatchItem]) -> None:
-        """Process them in one transaction; where that fails, each half in one of its own."""
+        """Process the messages in one transaction. If that fails, process each half separately."""
         if self.is_over:
             return
         if self._outage:
@@ -521,7 +533,8 @@ class _Batch:
                     handled = [each.message for each in fresh]
                     self.database.refuse_undone(effect)
         except Exception as error:
-            # Found out at the commit, or caught by the handler: ``call`` has not seen it.
+            # call() has not counted this lost connection, because it was only detected at the
+            # commit or the handler caught the error.
             if handled and lost_connection(error):
                 count_lost_connection(self.declared.name, handled, error)
             raise
@@ -532,19 +545,19 @@ class _Batch:
         }
 
     def _insert(self, received: Sequence[_BatchItem]) -> list[_BatchItem]:
-        """Insert the inbox rows; returns those that were new."""
-        # By the ids as numbers, which are hashed and compared without a call of Python.
+        """Insert the inbox rows, and return the messages that are not duplicates."""
+        # Use the ids as integers, which are faster to hash and compare than UUID objects.
         first = {each.message.id.int: each for each in reversed(received)}
         messages = [each.message for each in first.values()]
         for known in processed_unbound(self.alias, self._inbox_name, messages):
             del first[known.int]
-        # In one order everywhere: two batches that share messages wait instead of deadlocking.
+        # Always insert in sorted order, so that two batches with common messages cannot deadlock.
         rows = [first[number].row for number in sorted(first)]
         inserted = self.database.insert_new(self._inbox_name, rows, self._lock_timeout)
         return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
     def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
-        """Move the cursors of ``drop_stale``; returns what is not stale."""
+        """Advance the ``drop_stale`` cursors, and return the messages that are not stale."""
         if not self.declared.drop_stale or not new:
             return new
         messages = [each.message for each in new]
@@ -554,7 +567,7 @@ class _Batch:
 
     def _handle(self, messages: list[Message]) -> None:
         name = self.declared.name
-        # Several messages have no common cause; the handler names it by handling().
+        # A batch has no single causation id. The handler can choose one with handling().
         around = handling(name, messages[0]) if len(messages) == 1 else context(consumer=name)
         with around:
             call(self.declared, [message.unread() for message in messages], messages)

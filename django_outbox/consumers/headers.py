@@ -1,4 +1,4 @@
-"""Headers that consumers add to a message that they publish again: for its next attempt, or as a dead letter."""
+"""The headers that a consumer adds when it republishes a message to retry or dead-letter it."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from django_outbox.amqp import OWN_PREFIX
 
-#: Failed attempts so far; on messages that wait for the next one.
+#: The number of failed attempts so far. It is set on messages that wait for a retry.
 ATTEMPTS: Final = f"{OWN_PREFIX}attempts"
-#: On copies of what may be a poison message: its attempts are recorded from then on.
+#: Marks a message that may have crashed a worker. Its later attempts are recorded in the database.
 POISON: Final = f"{OWN_PREFIX}suspect"
-#: Milliseconds that are still to be waited; on messages that wait for longer than any queue does.
+#: The remaining delay in milliseconds, if a message must wait longer than any wait queue allows.
 STILL_TO_WAIT: Final = f"{OWN_PREFIX}still-to-wait"
-#: Where the message was first published to.
+#: The routing key and the exchange with which the message was originally published.
 ROUTING_KEY: Final = f"{OWN_PREFIX}routing-key"
 EXCHANGE: Final = f"{OWN_PREFIX}exchange"
-#: Why, where and when it was given up; on dead letters.
+#: Why, from which queue and when the message was dead-lettered.
 REASON: Final = f"{OWN_PREFIX}reason"
 QUEUE: Final = f"{OWN_PREFIX}queue"
 DEAD_AT: Final = f"{OWN_PREFIX}dead-at"
@@ -26,22 +26,22 @@ _NO_WAIT: Final = timedelta(0)
 
 
 def dead_letter_headers(reason: str, queue: str) -> dict[str, str]:
-    """The headers of a message that is given up now."""
+    """Return the headers to add to a message that is being dead-lettered."""
     return {REASON: reason, QUEUE: queue, DEAD_AT: datetime.now(UTC).isoformat(timespec="seconds")}
 
 
 def failed_attempts(headers: Mapping[str, Any]) -> int:
-    """How many attempts a received message has behind it, by our own count."""
+    """Return the number of failed attempts that is recorded in the message's headers."""
     attempts = headers.get(ATTEMPTS)
     return attempts if isinstance(attempts, int) and 0 <= attempts < 2**31 else 0
 
 
 def has_poison_mark(headers: Mapping[str, Any]) -> bool:
-    """Whether the message is the copy of one that may have ended its consumer's process."""
+    """Return whether the message is marked as one that may have crashed a worker."""
     return bool(headers.get(POISON))
 
 
 def still_to_wait(headers: Mapping[str, Any]) -> timedelta:
-    """How long a message that comes out of a wait queue has to wait on."""
+    """Return how much longer a message must wait after it has left a wait queue."""
     left = headers.get(STILL_TO_WAIT)
     return timedelta(milliseconds=left) if isinstance(left, int) and 0 < left < 2**53 else _NO_WAIT

@@ -1,7 +1,7 @@
-"""The inbox: ``process_once`` notes a message in the transaction of its effect, so that the effect happens once.
+"""The inbox, which records processed messages so that duplicates can be skipped.
 
-Every receiver calls it. The inbox row is inserted first, then the handler runs, then both are committed; the
-receiver acknowledges after that.
+Every receiver calls ``process_once``. It inserts the inbox row, runs the handler, and commits both
+in one transaction. The receiver acknowledges the message after that commit.
 """
 
 from __future__ import annotations
@@ -58,26 +58,36 @@ from django_outbox.tenants import (
     unscoped,
 )
 
-#: The sizes of the columns; a longer value could not be compared with what was stored.
+#: The column sizes. A longer value could not be stored in full, and so could not be compared.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
 
 
 def process_once(
     consumer: Consumer | str, message: Message, handler: Handler | None = None
 ) -> Processed:
-    """Handle the message for this consumer unless that has been done before.
+    """Run a consumer's handler for a message, unless the consumer has already processed it.
 
-    In one ``atomic()`` on the consumer's database, a savepoint where the caller has a transaction
-    open. A concurrent duplicate waits for the first and is then a DUPLICATE; where the first rolled
-    back, it runs; where the first takes longer than a few seconds, ``MessageInProgress`` is raised: try
-    again later. What the handler raises is raised on, after the rollback; the caller's own
-    transaction stays usable. A transaction that the database itself took back, by a deadlock for
-    example, is run again a few times before that is raised; not inside one of the caller.
-    An error in an ``on_commit`` callback is logged and not raised, because the effect is committed.
+    The handler runs in ``atomic()`` on the consumer's database, unless the consumer has
+    ``mode="seen"``. If the handler raises, its changes are rolled back and the exception is
+    re-raised. A transaction that the caller has open remains usable.
 
-    ``handler`` stands in for the declared one; with it, any string is a name of a consumer.
-    Raises ``UnknownConsumer`` for a name without a handler, ``MalformedMessage`` for a message that
-    has no usable identity, ``UnknownTenant`` for a message whose tenant does not exist.
+    If another worker is processing the same message, this function waits. It returns ``DUPLICATE``
+    if the other worker commits, and runs the handler if that worker rolls back.
+
+    If the database aborts the transaction, for example because of a deadlock, the handler is
+    retried a few times, unless the caller has a transaction open. An error in an ``on_commit``
+    callback is logged instead of raised, because the handler's changes are already committed.
+
+    :param consumer: The consumer, or its name.
+    :param message: The received message.
+    :param handler: A function to call instead of the consumer's own handler. If you pass one,
+        ``consumer`` can be any name, even one that was not declared with ``@consumer``.
+    :returns: ``Processed.HANDLED``, ``Processed.DUPLICATE`` or ``Processed.STALE``.
+    :raises MessageInProgress: Another worker is still processing the message after a few seconds of
+        waiting. Try again later.
+    :raises UnknownConsumer: No consumer has this name, and no ``handler`` was given.
+    :raises MalformedMessage: The message has no usable id, or its topic or aggregate is too long.
+    :raises UnknownTenant: The message's tenant does not exist.
     """
     declared = _resolve(consumer, handler)
     message = unscoped(message.identified())
@@ -89,9 +99,9 @@ def process_once(
 
 
 def process(declared: Consumer, message: Message) -> Processed:
-    """``process_once`` for a message that is identified already, without calling observers.
+    """Process a message like ``process_once``, but without notifying metrics and tracing.
 
-    The message's tenant must be active.
+    The message must come from ``Message.identified()``, and its tenant must be active.
     """
     row = inbox_row(message)
     if declared.mode is Mode.SEEN:
@@ -121,7 +131,8 @@ def _process_in_transaction(
             has_returned = True
             database.refuse_undone(effect)
     except Exception as error:
-        # Found out at the commit, or caught by the handler: ``call`` has not seen it.
+        # call() has not counted this lost connection, because it was only detected at the commit or
+        # the handler caught the error.
         if has_returned and lost_connection(error):
             count_lost_connection(declared.name, [message], error)
         raise
@@ -129,10 +140,10 @@ def _process_in_transaction(
 
 
 def handle(declared: Consumer, message: Message) -> None:
-    """Call the handler under the message's context, so that what it enqueues names its cause.
+    """Validate and decrypt the payload, and call the handler inside ``handling()``.
 
-    The payload is held against its event type and opened first; raises what ``read_message`` raises.
-    Each call has a payload of its own: what one handler does to it, no other sees.
+    Errors from ``read_message`` are not caught. Each handler gets its own copy of the payload, so
+    its changes to the payload do not affect other handlers.
     """
     message = read_message(message, open_sealed=declared.open).unread()
     with handling(declared.name, message):
@@ -140,7 +151,7 @@ def handle(declared: Consumer, message: Message) -> None:
 
 
 def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> None:
-    """Call the handler; refuse messages at which it loses the database's connection each time."""
+    """Call the handler. Reject a message that repeatedly breaks the database connection."""
     try:
         declared.call(argument)
     except Exception as error:
@@ -149,9 +160,15 @@ def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> N
 
 
 def handling(consumer: str, message: Message) -> AbstractContextManager[HandlingContext]:
-    """The context of this message: its correlation id goes on, its id is the cause.
+    """Return a context manager that marks the message as the cause of events enqueued inside it.
 
-    A message that came without a correlation id begins a chain: its own id becomes the chain's.
+    These events inherit the message's ``correlation_id``, and their ``causation_id`` is the
+    message's id. If the message has no correlation id, its own id is used instead. You only need
+    this in a batch handler, because it is applied automatically around other handlers.
+
+    :param consumer: The name of the consumer.
+    :param message: The message that is being handled.
+    :returns: A context manager that yields the ``HandlingContext``.
     """
     event_id = message.canonical_event_id
     return context(
@@ -162,7 +179,7 @@ def handling(consumer: str, message: Message) -> AbstractContextManager[Handling
 
 
 def inbox_alias(declared: Consumer) -> str:
-    """The alias that the consumer's inbox rows are written to."""
+    """Return the alias of the database that stores the consumer's inbox rows."""
     return declared.database or alias_for(ProcessedMessage)
 
 
@@ -176,7 +193,10 @@ def inbox_name(declared: Consumer) -> str:
 
 
 def inbox_row(message: Message) -> Mapping[str, object]:
-    """The columns of the inbox row. Raises ``MalformedMessage`` where they would not fit."""
+    """Return the column values of the message's inbox row.
+
+    Raise ``MalformedMessage`` if the id is the nil UUID or a value is too long for its column.
+    """
     if message.id.int == 0:
         raise MalformedMessage("message id", "is the nil UUID, which identifies nothing")
     for name, bound in _BOUNDS.items():
@@ -208,27 +228,30 @@ def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
     return consumer if handler is None else replace(consumer, handler=handler)
 
 
-# Stale messages: those that are older than what their aggregate has seen.
+# Stale messages: a message is stale if the consumer has already applied the same or a higher
+# sequence number of its aggregate.
 #
-# The cursor is the highest sequence that a consumer has applied of one aggregate. It moves in the
-# transaction of the effect and only forwards; its row is locked until that transaction ends, so that
-# two messages of one aggregate take their turns.
+# A cursor is a row that stores the highest sequence number that one consumer has applied for one
+# aggregate. It only increases, and it is updated in the handler's transaction. The row stays locked
+# until that transaction ends, so two messages of one aggregate never run concurrently.
 
-#: Characters of a cursor's aggregate type.
+#: The maximum length of a cursor's aggregate type.
 _TYPE_LENGTH = 100
-#: Below every sequence: where the cursor of an aggregate begins that was never seen.
+#: The initial value of a new cursor. It is lower than any real sequence number.
 _BEFORE_FIRST = -(2**63)
 
 
 def advance(alias: str, consumer: str, message: Message) -> bool:
-    """Move the aggregate's cursor up to this message; False where it stands there or further.
+    """Advance the aggregate's cursor to the message's sequence. Return False if the message is
+    stale.
 
-    In the caller's transaction. A message without a sequence or without an aggregate always passes.
+    This runs in the caller's transaction. A message without a sequence or an aggregate is never
+    stale.
     """
     if not _has_sequence(message):
         return True
-    # One statement for an aggregate that is known. For a new one its row is made first, because
-    # an INSERT waits for a concurrent one of the same aggregate on every database.
+    # A known aggregate needs only one statement. For a new aggregate, the row is inserted first,
+    # because on every database an INSERT waits for a concurrent INSERT of the same row.
     if _move_cursor(alias, consumer, message):
         return True
     _create_cursors(alias, consumer, [message])
@@ -236,10 +259,10 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
 
 
 def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[bool]:
-    """``advance`` for each message in order, in a fixed number of statements for all of them.
+    """Apply ``advance`` to each message in order, using a fixed number of SQL statements.
 
-    Rows are made and locked in one order whatever the order of the messages, so that two batches
-    that share aggregates wait for each other instead of deadlocking.
+    Rows are always created and locked in sorted order, so that two batches with common aggregates
+    cannot deadlock.
     """
     counted = {_aggregate(message): message for message in messages if _has_sequence(message)}
     if not counted:
@@ -272,7 +295,10 @@ def _has_sequence(message: Message) -> bool:
 
 
 def _aggregate(message: Message) -> tuple[str, str]:
-    """Type and id. An event without a type, as others send them, has a subject of its source."""
+    """Return the aggregate's type and id.
+
+    Events from other producers may have no aggregate type. Their source is used instead.
+    """
     return message.aggregate_type or fitted(message.source, _TYPE_LENGTH), message.aggregate_id
 
 
@@ -289,9 +315,10 @@ def _move_cursor(alias: str, consumer: str, message: Message) -> bool:
 
 
 def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> None:
-    """A cursor for each aggregate that has none.
+    """Create a cursor for each aggregate that does not have one yet.
 
-    It begins below every sequence; or where one stands that was written before sources were told apart.
+    A new cursor starts below every sequence number. If an older cursor without a source exists for
+    the same aggregate id, the new cursor starts at that cursor's value.
     """
     subjects = {each.aggregate_id for each in messages if each.source and not each.aggregate_type}
     noted = _without_source(alias, consumer, subjects) if subjects else {}
@@ -322,26 +349,26 @@ def _any_of(aggregates: dict[tuple[str, str], Message]) -> Q:
     )
 
 
-# Where the mode "seen" keeps what was handled: the inbox table or Django's cache.
+# Storage for mode="seen": the inbox table or Django's cache.
 #
-# Written after the handler has returned. A crash in between means that the handler runs again, and
-# two deliveries at the same moment may both run: right for handlers whose effect is idempotent.
+# A message is recorded after the handler has returned. The handler therefore runs again after a
+# crash, and it may run for two simultaneous deliveries. This suits idempotent handlers.
 
 
 @dataclass(frozen=True, slots=True)
 class InboxTable:
-    """The inbox table: survives restarts, shared by every worker, pruned with the rest."""
+    """Records processed messages in the inbox table, which is durable and shared by all workers."""
 
     alias: str
 
     def contains(self, consumer: str, message: Message) -> bool:
-        """Whether the consumer is known to have handled the message."""
+        """Return whether the inbox records that the consumer has processed the message."""
         rows = ProcessedMessage.objects.using(self.alias)
         is_known = rows.filter(consumer=consumer, message_id=message.id).exists()
         return is_known or bool(processed_unbound(self.alias, consumer, [message]))
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
-        """Insert the row, committed when this returns. A second time changes nothing."""
+        """Insert and commit the inbox row. Do nothing if the row already exists."""
         database = database_for(self.alias)
         with database.atomic():
             database.insert_new(consumer, (row,))
@@ -349,7 +376,10 @@ class InboxTable:
 
 @dataclass(frozen=True, slots=True)
 class InboxCache:
-    """The same in Django's cache: no write to the database, and forgotten whenever the cache forgets."""
+    """Records processed messages in Django's cache instead of the database.
+
+    If the cache evicts an entry, a duplicate of that message is processed again.
+    """
 
     cache: BaseCache
     keep: timedelta | None
@@ -359,24 +389,24 @@ class InboxCache:
         ids = {message.id, message.unbound_id} - {None}
         try:
             return bool(self.cache.get_many([self._key(consumer, each) for each in ids]))
-        except Exception as error:  # each cache backend has errors of its own
+        except Exception as error:  # Each cache backend raises its own errors.
             reason = f"the cache of OUTBOX['CONSUMERS']['SEEN_IN'] raised {class_name(error)}"
             raise PostponeMessage(timedelta(seconds=5), reason) from error
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
-        """Keep the message of this row as long as the inbox table would."""
+        """Store the message id in the cache for the inbox's retention period."""
         timeout = self.keep.total_seconds() if self.keep else None
         self.cache.set(self._key(consumer, row["message_id"]), 1, timeout)
 
     @staticmethod
     def _key(consumer: str, message_id: object) -> str:
-        # Names may hold what memcached refuses in a key; their hash does not.
+        # Hash the consumer name, because it may contain characters that memcached rejects in a key.
         name = scoped_id(uuid5(NAMESPACE_URL, consumer), current_tenant())
         return f"django_outbox:seen:{name.hex}:{message_id}"
 
 
 def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
-    """Where a consumer of this mode keeps what it has handled: see ``OUTBOX["CONSUMERS"]["SEEN_IN"]``."""
+    """Return the storage, table or cache, in which a consumer with this mode records messages."""
     settings = outbox_settings()
     if mode is Mode.SEEN and settings.consumers.seen_in == "cache":
         return InboxCache(caches[settings.consumers.cache], settings.retention.processed)
@@ -384,10 +414,11 @@ def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
 
 
 def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) -> set[UUID]:
-    """The ids of those messages that have a row under ``unbound_id``, whatever their source.
+    """Return the ids of the messages that the inbox has recorded under their ``unbound_id``.
 
-    Such rows were written before the source was part of an id. They count for their topic until they are
-    pruned. Costs nothing where ids are random.
+    Older releases wrote such rows, with ids that do not depend on the event's source. Until it is
+    pruned, such a row marks any message with the same ``unbound_id`` and topic as processed. No
+    query is made if none of the messages has an ``unbound_id``.
     """
     unbound = {each.id: (each.unbound_id, each.topic) for each in messages if each.unbound_id}
     if not unbound:
@@ -399,24 +430,25 @@ def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) ->
     return {message_id for message_id, row in unbound.items() if row in noted}
 
 
-# What an exception means for the delivery it came out of.
+# Classifying the exceptions that occur while a message is processed.
 
-#: How often the connection to the database may be lost while one message is handled, before the message counts
-#: as the cause. Far above what restarts and failovers hit by chance.
+#: How many times the database connection may be lost for one message before that message is
+#: rejected. Restarts and failovers are very unlikely to reach this number.
 MAX_LOST_CONNECTIONS = 20
 #: How long a message waits after write conflicts on MongoDB, where other databases would wait for a lock.
 _CONFLICT_DELAY = timedelta(seconds=2)
-#: Messages that are counted in one process.
+#: The maximum number of messages for which one process counts lost connections.
 _MAX_COUNTED = 10_000
 _lost_connections: Counter[tuple[str, UUID]] = Counter()
 
 
 def failure_of(error: BaseException, alias: str) -> Failed:
-    """Why the message was not processed. ``alias`` is the consumer's database.
+    """Classify an exception as a ``Failed`` result. ``alias`` is the consumer's database.
 
-    The reason is the class's name, or the text of an error of ours that holds no value. A connection
-    that was lost, to this database or another, is an outage however soon the database answers again,
-    and whatever the handler has made of the error. An unreachable key provider is an outage too.
+    The reason is the exception's class name, or the text of one of this library's errors, which
+    contain no payload values. A lost connection to any database counts as an outage, even if the
+    database is back immediately or the handler wrapped the error. An unreachable key provider also
+    counts as an outage.
     """
     match error:
         case UnknownSchemaVersion():
@@ -451,11 +483,12 @@ def failure_of(error: BaseException, alias: str) -> Failed:
 def refuse_lost_connections(
     consumer: str, alias: str, messages: Sequence[Message], error: Exception
 ) -> None:
-    """Count the lost connection where a handler raised because it lost the one to its own database.
+    """Count a lost connection if the handler failed because it lost the one to its own database.
 
-    The loss becomes the error's cause where the handler has hidden it. Raises ``RejectMessage`` for a message
-    at which that happens each time: a statement that crashes the server, or is longer than the server
-    takes, would come again for ever. A batch is taken apart then, and its other messages are handled.
+    If the handler hid the connection error, that error is set as the cause of the handler's
+    exception. Raise ``RejectMessage`` if the connection is lost too often for one message.
+    Otherwise, a statement that crashes the server or exceeds its size limit would be retried
+    forever. A batch is then split, so that its other messages are still processed.
     """
     if isinstance(error, RejectMessage | PostponeMessage):
         return
@@ -468,7 +501,7 @@ def refuse_lost_connections(
 
 
 def count_lost_connection(consumer: str, messages: Sequence[Message], error: Exception) -> None:
-    """Raise ``RejectMessage`` where one of the messages has lost the connection too often."""
+    """Count a lost connection for each message, and raise ``RejectMessage`` above the limit."""
     if len(_lost_connections) > _MAX_COUNTED:
         _lost_connections.clear()
     lost = [(consumer, message.id) for message in messages]
@@ -478,16 +511,16 @@ def count_lost_connection(consumer: str, messages: Sequence[Message], error: Exc
 
 
 def _close_broken() -> None:
-    """Have the next message begin with new connections, but for those of a caller's transaction."""
+    """Close the database connections that had errors, unless they are inside ``atomic()``."""
     for connection in connections.all(initialized_only=True):
         if compat.had_errors(connection) and not compat.in_atomic_block(connection):
             connection.close()
 
 
 def database_answers(alias: str) -> bool:
-    """Whether the database can be reached now; a connection that broke is replaced on the way.
+    """Reconnect to the database, and return whether that succeeded.
 
-    Inside a transaction of the caller it is not tried: replacing the connection would lose it.
+    Inside a transaction, return True without trying, because reconnecting would abort it.
     """
     connection = connections[alias]
     if compat.in_atomic_block(connection):

@@ -1,8 +1,8 @@
-"""What a receiver decides: the disposition of a delivery, and how many to prefetch. Pure: no Django, no broker.
+"""The rules that decide whether to retry a message, and how many messages to prefetch.
 
-A receiver of messages (RabbitMQ, Kafka, a Celery task) takes deliveries and carries out their
-dispositions. What becomes of a delivery is decided here alone. Reasons are short and fit a header: a class
-name or a sentence of ours, never a value.
+All receivers (RabbitMQ, Kafka and Celery tasks) use these rules. This module depends on neither
+Django nor a broker. Failure reasons are short enough for a message header, and they never contain
+payload values.
 """
 
 from __future__ import annotations
@@ -19,52 +19,56 @@ from django_outbox.text import shortened
 
 _random = random.SystemRandom()
 
-#: Characters of a reason that travels in a header.
+#: The maximum length of a failure reason that is sent in a header.
 MAX_REASON = 800
-#: An outage waits like this many failed attempts: with the default base up to 8 s.
+#: During an outage, use the retry delay of this attempt number. By default, that is up to 8 s.
 _OUTAGE_ATTEMPTS = 4
 
 
 class Processed(Enum):
-    """What became of one message at one consumer. In every case it is done with."""
+    """The result of processing a message successfully. The message can be acknowledged."""
 
     HANDLED = auto()
-    """The handler ran and its effect is committed (or will be, with the caller's transaction)."""
+    """The handler ran. Its changes are committed, or will commit with the caller's transaction."""
     DUPLICATE = auto()
-    """It was processed before: nothing was done."""
+    """The consumer had already processed the message, so the handler was not called."""
     STALE = auto()
-    """Its aggregate has seen a higher sequence: recorded, and the handler passed over."""
+    """The handler was not called, because the consumer has already seen the same or a higher
+    sequence number for this aggregate. The message is recorded as processed.
+    """
 
 
 class Failure(Enum):
-    """Why a message was not processed."""
+    """The kinds of failure that can prevent a message from being processed."""
 
     RAISED = auto()
-    """The handler raised: the next attempt may succeed."""
+    """The handler raised an exception. A retry may succeed."""
     POSTPONED = auto()
-    """The handler asked for a later time."""
+    """The handler asked for the message to be redelivered later."""
     UNAVAILABLE = auto()
     """A database or a key provider is down, which is not the message's fault."""
     REJECTED = auto()
-    """The handler said that no retry will help."""
+    """The handler rejected the message, so it must not be retried."""
     MALFORMED = auto()
-    """It cannot be read, or has no usable identity."""
+    """The message cannot be parsed, or it has no usable id."""
     UNKNOWN_TOPIC = auto()
-    """No consumer takes its topic: the service's next version, which may be on its way, may have one."""
+    """No consumer handles the topic. The message is retried, because a deployment may add one."""
     UNKNOWN_VERSION = auto()
-    """Its schema version is not known, and no upcaster leads on from it: the same."""
+    """The schema version is unknown and cannot be converted to a known one. The message is retried,
+    because a deployment may add that version.
+    """
     INVALID = auto()
-    """Its payload breaks its schema."""
+    """The payload does not match its schema."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A message that was not processed, and why."""
+    """The result of a failed attempt to process a message."""
 
     failure: Failure
     reason: str
     delay: timedelta | None = None
-    """Only with POSTPONED: how long the handler wants to wait."""
+    """The delay that the handler asked for. It is only set for ``Failure.POSTPONED``."""
     details: str = field(default="", compare=False, repr=False)
     """The exception's message, if the settings show it. It is kept out of ``reason``, which goes into headers."""
 
@@ -75,19 +79,19 @@ class Failed:
 
 
 Result: TypeAlias = Processed | Failed
-"""What became of one attempt."""
+"""The outcome of one attempt to process a message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """Acknowledge it: the message is processed, now or before."""
+    """The decision to acknowledge a message, because it has been processed."""
 
     processed: Processed
 
 
 @dataclass(frozen=True, slots=True)
 class RetryLater:
-    """Deliver it again after the delay, for its next attempt."""
+    """The decision to count a failed attempt and redeliver the message after a delay."""
 
     delay: timedelta
     reason: str
@@ -95,7 +99,7 @@ class RetryLater:
 
 @dataclass(frozen=True, slots=True)
 class Postpone:
-    """Deliver it again after the delay, for the same attempt: this one is not counted."""
+    """The decision to redeliver a message after a delay, without counting an attempt."""
 
     delay: timedelta
     reason: str
@@ -105,13 +109,13 @@ class Postpone:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """Move it to the dead-letter queue with the reason, for a person to look at."""
+    """The decision to move a message to the dead-letter queue, together with the reason."""
 
     reason: str
 
 
 Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp
-"""What the receiver does with a delivery."""
+"""What a receiver must do with a message: acknowledge, retry, postpone or dead-letter it."""
 
 
 def disposition_of(
@@ -120,7 +124,10 @@ def disposition_of(
     policy: RetryPolicy,
     rng: random.Random = _random,
 ) -> Disposition:
-    """Decide about one delivery. ``attempt`` counts from 1, this delivery included."""
+    """Decide whether to acknowledge, retry, postpone or dead-letter a message.
+
+    ``attempt`` is the number of the current attempt, starting at 1.
+    """
     if isinstance(result, Processed):
         return Ack(result)
     reason = shortened(result.reason, MAX_REASON)
@@ -128,7 +135,7 @@ def disposition_of(
         case Failure.POSTPONED:
             return Postpone(result.delay or policy.base, reason)
         case Failure.UNAVAILABLE:
-            # The attempt stays the same however long the outage, so the wait cannot grow with it.
+            # The attempt number does not increase during an outage, so the delay needs a minimum.
             delay = retry_delay(max(attempt, _OUTAGE_ATTEMPTS), policy, rng)
             return Postpone(delay, reason, is_outage=True)
         case Failure.RAISED | Failure.UNKNOWN_TOPIC | Failure.UNKNOWN_VERSION:
@@ -142,10 +149,11 @@ def disposition_of(
 
 
 def combined(dispositions: Sequence[Disposition]) -> Disposition:
-    """The disposition of one delivery that several consumers took.
+    """Combine the dispositions of several consumers for the same message into one.
 
-    It comes again until none of them wants it again: those that have processed it see a duplicate then. At
-    the end it is a dead letter where one of them gave it up.
+    The message is redelivered as long as any consumer needs a retry. Consumers that have already
+    processed it then skip it as a duplicate. Once no retry is needed, the message is dead-lettered
+    if any consumer asked for that.
     """
     if len(dispositions) == 1:
         return dispositions[0]
@@ -158,49 +166,59 @@ def combined(dispositions: Sequence[Disposition]) -> Disposition:
     return next(given_up, next(handled, dispositions[0]))
 
 
-# How many messages to take in advance, so that the last of them is done in time. Pure.
+# Choosing how many messages to prefetch, so that all of them are processed in time.
 #
-# RabbitMQ closes the channel over a delivery that is not acknowledged within its ``consumer_timeout``, and
-# everything that was handed over comes back with one more delivery counted. Messages that nobody came to
-# would reach the queue's delivery limit that way, and its dead-letter queue.
+# RabbitMQ closes the channel if a message is not acknowledged within ``consumer_timeout``. All
+# prefetched messages are then redelivered, and their delivery counts increase. Messages could thus
+# reach the delivery limit and be dead-lettered without ever being tried.
 
-#: Shares of the time-out that prefetched messages may take: when the prefetch is chosen, and before it is reduced.
+#: The fraction of the timeout that the prefetched messages should need, and the fraction above
+#: which the prefetch count is reduced.
 _TARGET_SHARE: Final = 0.5
 _MAX_SHARE: Final = 0.75
-#: Subscribing anew requeues the prefetched messages, so the prefetch grows by this factor or not at all.
+#: Resubscribing requeues all prefetched messages, so the prefetch count is only increased if it can
+#: grow by at least this factor.
 _MIN_GROWTH: Final = 4
-#: The mean follows about so many of the newest messages.
+#: The approximate number of recent messages in the moving average.
 _WINDOW: Final = 20
 
 
 class Prefetch:
-    """The prefetch of each queue of one consumer, by the time that its handlers take."""
+    """Calculates the prefetch count per queue from the measured run time of the handlers."""
 
     def __init__(self, wanted: int, queues: int, timeout: float) -> None:
-        """``queues`` share one thread; ``timeout`` is in seconds."""
+        """Start with the prefetch count ``wanted``.
+
+        ``queues`` is the number of queues that share one thread. ``timeout`` is the broker's
+        consumer timeout in seconds.
+        """
         self.size = wanted
-        """The current prefetch."""
+        """The current prefetch count."""
         self.seconds = 0.0
-        """What a message takes, on average."""
+        """The average time to process one message, in seconds."""
         self._wanted, self._queues, self._timeout = wanted, queues, timeout
         self._measured = 0
 
     @property
     def fitting(self) -> int:
-        """The prefetch that fits the measured time: at least one."""
+        """Return the largest prefetch count that suits the measured run time, but at least 1."""
         if not self.seconds:
             return self._wanted
         fits = int(_TARGET_SHARE * self._timeout / self.seconds / self._queues)
         return max(1, min(self._wanted, fits))
 
     def record_duration(self, seconds: float, messages: int) -> None:
-        """Take note of how long it took to handle so many messages."""
+        """Update the average with the time that it took to process this number of messages."""
         for _ in range(messages):
             self._measured = min(self._measured + 1, _WINDOW)
             self.seconds += (seconds / messages - self.seconds) / self._measured
 
     def needs_resize(self, unacked: int) -> bool:
-        """Whether to subscribe anew: what is in hand takes too long, or far more would fit."""
+        """Return whether to resubscribe with a different prefetch count.
+
+        This is the case if the unacknowledged messages would take too long to process, or if a much
+        larger count would be safe.
+        """
         if unacked * self.seconds > _MAX_SHARE * self._timeout:
             return self.fitting < self.size
         return self.size < self._wanted and self.fitting >= _MIN_GROWTH * self.size

@@ -1,4 +1,4 @@
-"""A queue as consumers see it, and its options in the settings, whichever broker has it."""
+"""The broker-independent description of a consumed queue, and the parsing of its settings."""
 
 from __future__ import annotations
 
@@ -15,50 +15,50 @@ from django_outbox.routing import matches
 
 
 class Wait(NamedTuple):
-    """One stay in a wait queue. Times in milliseconds."""
+    """The wait queue in which a message spends its retry delay, and the times in milliseconds."""
 
     queue: str
     time: int
     left: int = 0
-    """What is still to be waited after it."""
+    """The part of the delay that remains after the message has left this wait queue."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumedQueue:
-    """What consumers receive from, with the queues around it."""
+    """A queue that consumers read, together with its wait queues and its dead-letter queue."""
 
     name: str
     patterns: tuple[str, ...] = ()
-    """The topics that it brings."""
+    """The patterns of the topics that the queue receives."""
     consumers: tuple[str, ...] = ()
-    """Names of the consumers that read it; empty: all that the project has."""
+    """The names of the consumers that read the queue. If empty, all consumers read it."""
     acknowledges_unwanted: bool = False
-    """Whether a message whose topic none of them takes is acknowledged instead of dead-lettered."""
+    """Whether a message that no consumer handles is acknowledged instead of dead-lettered."""
     retry_delays: tuple[int, ...] = ()
-    """Seconds, ascending: one wait queue each."""
+    """The retry delays in seconds, in ascending order. Each delay has its own wait queue."""
 
     @property
     @abstractmethod
     def is_ordered(self) -> bool:
-        """Whether a message that fails holds back the ones behind it instead of going to a wait queue."""
+        """Return whether a failed message blocks later ones instead of using a wait queue."""
 
     @property
     def dead_letter_queue(self) -> str:
-        """Where rejected messages are kept."""
+        """Return the name of this queue's dead-letter queue."""
         return f"{self.name}.dead"
 
     @property
     def wait_queues(self) -> tuple[tuple[int, str], ...]:
-        """The wait queues by their delay in seconds; none where order is kept."""
+        """Return the delay in seconds and the name of each wait queue. Ordered queues have none."""
         if self.is_ordered:
             return ()
         return tuple((delay, f"{self.name}.retry.{delay}s") for delay in self.retry_delays)
 
     def wait_for(self, delay: timedelta) -> Wait:
-        """Where to wait for a delay: in the shortest queue that lasts long enough, else first in the longest.
+        """Choose the shortest wait queue that covers the delay, or the longest one if none does.
 
-        A message waits behind those that came before it, so it may come back later than asked for,
-        by no more than the queue's delay.
+        A message cannot leave a wait queue before earlier messages do. It may therefore be
+        redelivered late, but by no more than the wait queue's own delay.
         """
         time = max(round(delay.total_seconds() * 1000), 1)
         for limit, name in self.wait_queues:
@@ -67,21 +67,24 @@ class ConsumedQueue:
         return Wait(name, limit * 1000, time - limit * 1000)
 
     def readers(self, consumers: Iterable[Consumer]) -> tuple[Consumer, ...]:
-        """Those of the consumers that get what is in the queue."""
+        """Return the consumers, out of those given, that read this queue."""
         if not self.consumers:
             return tuple(consumers)
         return tuple(each for each in consumers if each.name in self.consumers)
 
 
 def binding_matches(key: str, topic: str) -> bool:
-    """Whether the binding's key covers the topic. Others may have bound what is no pattern of ours."""
+    """Return whether a binding key matches the topic.
+
+    Other applications can bind keys that are not valid patterns. These are compared literally.
+    """
     try:
         return matches(key, topic)
     except ValueError:
         return key == topic
 
 
-# The settings.
+# Parsing the settings of a queue.
 
 
 class QueueOptions(TypedDict):
@@ -95,7 +98,10 @@ class QueueOptions(TypedDict):
 
 
 def read_queue(name: str, reader: SettingsReader, retry_delays: tuple[int, ...]) -> QueueOptions:
-    """The options that the queues of every broker have. ``retry_delays``: where the settings name none."""
+    """Read the queue options that all brokers share.
+
+    ``retry_delays`` is the default for the ``RETRY_DELAYS`` option.
+    """
     none: tuple[Consumer, ...] = ()
     consumers = reader.read("CONSUMERS", _consumers, none)
     if consumers and "BINDINGS" in reader.options:
@@ -114,7 +120,7 @@ def read_queue(name: str, reader: SettingsReader, retry_delays: tuple[int, ...])
 
 
 def queues_by_name(name: Callable[[Any], str]) -> Callable[[Any], Mapping[str, Mapping[str, Any]]]:
-    """Converts a dict of queues. ``name`` says which names the broker takes."""
+    """Return a function that validates a dict of queues. ``name`` validates each queue name."""
 
     def convert(value: Any) -> Mapping[str, Mapping[str, Any]]:
         is_dict = isinstance(value, Mapping)

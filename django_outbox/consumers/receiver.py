@@ -1,7 +1,8 @@
-"""What every broker's receiver does: take deliveries, have them handled, and settle them.
+"""The base class of all receivers, which read messages from a broker and run the consumers.
 
-One thread handles. A delivery is settled after the commit of its effect. Where order is kept, one that has to
-come again waits in its place: those behind it in its lane wait with it, and the other lanes go on.
+Handlers run in one thread. A message is acknowledged only after its handler has committed. A lane
+is a sequence of messages that must be processed in order, such as a partition. If a message in a
+lane must be retried, it blocks the rest of that lane, but not the other lanes.
 """
 
 from __future__ import annotations
@@ -47,173 +48,183 @@ from django_outbox.signals import message_unwanted, notify
 
 logger = logging.getLogger("django_outbox.consumers")
 
-#: Seconds that a turn waits for a delivery: also how soon a stop is noticed while idle.
+#: How many seconds one loop iteration waits for a message. An idle receiver notices a stop request
+#: within this time.
 _TURN: Final = 0.5
 
-#: How many topics without a consumer one receiver warns of.
+#: The maximum number of unhandled topics for which one receiver logs a warning.
 MAX_WARNED_TOPICS = 1_000
 
 
 class Stop(Protocol):
-    """Says when to stop; relay/process.py has one that signals set."""
+    """A flag that tells a receiver to stop. In relay/process.py, OS signals set such a flag."""
 
     @property
     def is_set(self) -> bool:
-        """Whether to stop."""
+        """Return whether the receiver should stop."""
         ...
 
     def wait(self, seconds: float) -> bool:
-        """Sleep that many seconds, less when told to stop meanwhile. Whether to stop."""
+        """Sleep for this many seconds or until the flag is set. Return whether it is set."""
         ...
 
 
 class Delivery(Protocol):
-    """One message as its broker handed it over."""
+    """One raw message, as it was received from the broker."""
 
     @property
     def is_lost(self) -> bool:
-        """Whether it can no longer be settled: the broker delivers it again, here or elsewhere."""
+        """Return whether the message can no longer be acknowledged, and so will be redelivered."""
         ...
 
 
 D = TypeVar("D", bound=Delivery)
 
 
-@dataclass(slots=True)  # not frozen, which triples what it costs to make one
+@dataclass(slots=True)  # Not frozen, because that would triple the cost of creating one.
 class Received(Generic[D]):
-    """A delivery that could be read, and who takes it: nobody, where no consumer has its topic."""
+    """A parsed message and the consumers that handle its topic, of which there may be none."""
 
     delivery: D
     queue: ConsumedQueue
     message: Message = field(repr=False)
     consumers: tuple[Consumer, ...]
     may_be_poison: bool = False
-    """Whether attempts on this delivery are to be recorded: see ``AttemptRecord``."""
+    """Whether the message may have crashed a worker, so that its attempts must be recorded."""
     remaining_delay: timedelta = timedelta(0)
-    """What is left of the delay that an earlier attempt asked for."""
+    """The part of the retry delay that has not passed yet."""
 
     @property
     def most_attempts(self) -> int:
-        """The highest ``max_attempts`` among its consumers."""
+        """Return the highest ``max_attempts`` among the message's consumers."""
         return max(retry_policy(consumer).max_attempts for consumer in self.consumers)
 
     @property
     def is_for_batches(self) -> bool:
-        """Whether it may be handled together with others."""
+        """Return whether the message can be processed in a batch with other messages."""
         if self.queue.is_ordered and len(self.consumers) > 1:
-            return False  # all of them are done with it before one gets the next
+            return False  # All consumers must finish this message before any gets the next.
         is_plain = not (self.may_be_poison or self.remaining_delay)
         return is_plain and _takes_lists(self.consumers)
 
     @property
     def attempt_record(self) -> AttemptRecord:
-        """The record of the attempt on what this queue delivered, whoever takes it."""
+        """Return the ``AttemptRecord`` for this message and queue, shared by all its consumers."""
         return AttemptRecord(self.message, self.consumers, f"at work from {self.queue.name}")
 
     def at_attempt(self, attempt: int) -> Received[D]:
-        """The same, with another number of the attempt."""
+        """Return a copy whose message has the given attempt number."""
         return replace(self, message=replace(self.message, attempt=attempt))
 
 
 @dataclass(slots=True)
 class WaitingLane(Generic[D]):
-    """A lane whose first delivery waits in its place."""
+    """A sequence of ordered messages that is blocked until its first message can be retried."""
 
     first: D
     until: float
-    """Monotonic seconds."""
+    """When the wait ends, as a value of ``time.monotonic()``."""
     go_on: Callable[[], object]
-    """What is then done with the first."""
+    """The function that continues with the first message when the wait ends."""
     behind: list[D] = field(default_factory=list)
 
 
 class Receiver(ABC, Generic[D]):
-    """Receives, handles and settles until it is told to stop. Belongs to one thread."""
+    """Receives, processes and acknowledges messages until it is stopped. It is not thread-safe."""
 
     too_long: ClassVar[str]
-    """What the broker does after CONSUMER_TIMEOUT, ``{:g}`` seconds, in one call of a handler; and the remedy."""
+    """The log text for a handler that exceeds ``CONSUMER_TIMEOUT``.
+
+    It explains what the broker does and how to fix it. ``{:g}`` is replaced by the timeout.
+    """
     stop: Stop
 
     def __init__(
         self, consumers: tuple[Consumer, ...], where: str, on_turn: Callable[[], object]
     ) -> None:
-        """``where`` the queues stand in the settings.
+        """Create a receiver for the given consumers.
 
-        ``on_turn`` is called between two messages, and now and then while there is none to handle.
+        ``where`` names the setting that defines the queues, for use in messages. ``on_turn`` is
+        called between messages, and periodically while the receiver is idle.
         """
         self.consumers = consumers
         self.batch = max((consumer.batch or 1 for consumer in consumers), default=1)
-        """How many deliveries are handled together."""
+        """The maximum number of messages that are processed together."""
         self.timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
         self.on_turn = on_turn
         self.waiting: dict[Hashable, WaitingLane[D]] = {}
-        """By lane."""
+        """The lanes that are blocked by a message that waits for a retry."""
         self._where = where
         self._warned: set[str] = set()
-        """The queues and topics without a consumer that the log has named already."""
+        """The combinations of queue and unhandled topic for which a warning has been logged."""
         self._slow_consumers: set[str] = set()
 
     @property
     @abstractmethod
     def source(self) -> str:
-        """What it receives from, for the log."""
+        """Return a description of the queues that this receiver reads, for log messages."""
 
     @abstractmethod
     def run(self, stop: Stop) -> None:
-        """Receive until ``stop`` is set, then finish what is at work and settle it.
+        """Receive messages until ``stop`` is set, then finish and acknowledge the current work.
 
-        Connections that are lost are made again. Raises ``ImproperlyConfiguredOutbox`` where the first one
-        shows that something does not exist.
+        Lost connections are reopened. Raise ``ImproperlyConfiguredOutbox`` if the first connection
+        shows that something in the settings, such as a queue, does not exist on the broker.
         """
 
     @abstractmethod
     def read(self, delivery: D) -> Received[D]:
-        """The message, and who takes it. Raises ``MalformedMessage``."""
+        """Parse the message and find its consumers. Raise ``MalformedMessage`` if parsing fails."""
 
     @abstractmethod
     def settle(
         self, delivery: D, disposition: Disposition, attempt: int, *, may_be_poison: bool = False
     ) -> None:
-        """Carry out the disposition. A copy is confirmed before the original delivery is acknowledged."""
+        """Acknowledge, retry, postpone or dead-letter the message, as the disposition says.
+
+        If the message is republished, the original is acknowledged only after the broker has
+        confirmed the copy.
+        """
 
     @abstractmethod
     def flush(self) -> None:
-        """Tell the broker now of all that is settled: the next attempt may end the process."""
+        """Send all pending acknowledgements now, because the next attempt may crash the process."""
 
     @abstractmethod
     def lane_of(self, delivery: D) -> Hashable | None:
-        """The delivery's lane: deliveries of one lane are settled in order. None: it is unordered."""
+        """Return a key shared by messages that must be processed in order, or None if unordered."""
 
     @abstractmethod
     def defer(self, received: Received[D]) -> None:
-        """Have a delivery wait for the rest of its retry delay."""
+        """Delay the message for the rest of its retry delay."""
 
     def resume(self, delivery: D) -> None:
-        """Resume the delivery's lane, which waits no longer."""
+        """Resume receiving from the message's lane, which is no longer blocked."""
 
     def should_continue(self) -> bool:
-        """Whether to begin with another delivery. Those that are not settled come again, here or elsewhere."""
+        """Return whether to start another message. The broker redelivers any unfinished ones."""
         return not self.stop.is_set
 
     def sleep(self, seconds: float) -> bool:
-        """Wait while nothing can be handled. True: stop."""
+        """Sleep while no message can be processed. Return True if the receiver should stop."""
         return self.stop.wait(seconds)
 
     def record_duration(self, seconds: float, messages: int) -> None:
-        """Take note of how long it took to handle so many messages."""
+        """Record how long it took to process this number of messages."""
 
     def notice_lost_databases(self) -> None:
-        """Have a database whose machine is gone noticed within seconds."""
+        """Configure the consumers' connections to detect a dead database server within seconds."""
         for consumer in self.consumers:
             database_for(inbox_alias(consumer)).notice_lost_server()
 
-    # What the subclasses call: a turn is ``resume_due_lanes``, then ``handle`` with what was delivered.
+    # In each loop iteration, a subclass calls ``resume_due_lanes``, and then ``handle`` with the
+    # new messages.
 
     def handle(self, deliveries: Sequence[D]) -> None:
-        """Have each of them handled and settled, or line up behind the one that its lane waits for."""
+        """Process and settle each message. A message whose lane is blocked is kept for later."""
         left = deque(deliveries)
         together: list[Received[D]] = []
-        taken_by: dict[Hashable, tuple[Consumer, ...]] = {}  # of what is in ``together``, by lane
+        taken_by: dict[Hashable, tuple[Consumer, ...]] = {}  # The batch's consumers, by lane.
         while left or together:
             self.on_turn()
             if not self.should_continue():
@@ -231,7 +242,8 @@ class Receiver(ABC, Generic[D]):
             if received and received.is_for_batches:
                 batch = received.consumers if received.queue.is_ordered else self.consumers
             if lane is not None and taken_by.get(lane, batch) != batch:
-                # Another consumer's turn: what came before it in its lane is settled before it.
+                # This message has other consumers, so the earlier messages of its lane must be
+                # finished first.
                 left.appendleft(delivery)
                 left.extendleft(reversed(self._handle_batch(together)))
                 together, taken_by = [], {}
@@ -249,12 +261,12 @@ class Receiver(ABC, Generic[D]):
 
     @property
     def longest_idle(self) -> float:
-        """For how many seconds to wait for deliveries, at most."""
+        """Return the maximum number of seconds to wait for new messages in this loop iteration."""
         due = min((each.until for each in self.waiting.values()), default=inf)
         return min(max(due - monotonic(), 0.0), _TURN)
 
     def resume_due_lanes(self) -> None:
-        """Go on with each lane whose time has come."""
+        """Continue processing each blocked lane whose retry delay has passed."""
         now = monotonic()
         for lane in [each for each, waiting in self.waiting.items() if waiting.until <= now]:
             if not self.should_continue():
@@ -267,19 +279,19 @@ class Receiver(ABC, Generic[D]):
                     self.resume(waiting.first)
 
     def wait(self, delivery: D, delay: timedelta, go_on: Callable[[], object]) -> None:
-        """Have a delivery wait in its place, and its lane with it; then ``go_on``."""
+        """Block the message's lane for the given delay, after which ``go_on`` is called."""
         until = monotonic() + delay.total_seconds()
         self.waiting[self.lane_of(delivery)] = WaitingLane(delivery, until, go_on)
 
     def _queue_if_lane_waits(self, delivery: D) -> bool:
-        """Whether its lane waits: then it does too, behind the others."""
+        """If the message's lane is blocked, add the message to the end of it and return True."""
         waiting = self.waiting.get(self.lane_of(delivery)) if self.waiting else None
         if waiting is not None:
             waiting.behind.append(delivery)
         return waiting is not None
 
     def _read(self, delivery: D) -> tuple[Received[D] | None, str]:
-        """The message, or why it cannot be read."""
+        """Return the parsed message and an empty string, or None and the parsing error."""
         try:
             return self.read(delivery), ""
         except MalformedMessage as error:
@@ -303,7 +315,7 @@ class Receiver(ABC, Generic[D]):
             self._carry_out(received, disposition)
 
     def _handle_batch(self, received: Sequence[Received[D]]) -> list[D]:
-        """Handle them in one go. Returns those that are still to be handled, behind one that failed."""
+        """Process the messages as a batch. Return those left unprocessed after a failed message."""
         dispositions = self._run_consumers(received)
         for each, disposition in zip(received, dispositions, strict=False):
             if not self._queue_if_lane_waits(each.delivery):
@@ -325,10 +337,10 @@ class Receiver(ABC, Generic[D]):
         self.settle(delivery, disposition, attempt, may_be_poison=received.may_be_poison)
 
     def _run_consumers(self, received: Sequence[Received[D]]) -> list[Disposition]:
-        """The dispositions of these messages, in their order.
+        """Run the consumers, and return the dispositions of the messages in the same order.
 
-        Where order is kept, those behind the first that fails have none yet. Nor has any where deliveries
-        were lost in an outage of a database.
+        In an ordered queue, the messages after the first failure get no disposition. The result is
+        empty if the receiver was stopped, or lost the messages, while it waited for a database.
         """
         in_order = any(each.queue.is_ordered for each in received)
         while True:
@@ -348,14 +360,17 @@ class Receiver(ABC, Generic[D]):
             self.record_duration(monotonic() - began, len(received))
             if not away:
                 return [combined(each) for each in dispositions[:judged]]
-            # Nothing is acknowledged, and nothing else would succeed now.
+            # The database is down, so acknowledge nothing and wait. Other messages would fail too.
             if not self._wait_for_database(away) or any(each.delivery.is_lost for each in received):
                 return []
 
     def _deliver(
         self, consumer: Consumer, messages: Sequence[Message], in_order: bool
     ) -> list[Disposition]:
-        """A disposition for each message; with ``in_order`` for none behind the first that comes again."""
+        """Run one consumer, and return a disposition for each message.
+
+        With ``in_order``, stop after the first message that must be redelivered.
+        """
         dispositions: list[Disposition] = []
         parts = [messages] if consumer.batch else [[each] for each in messages]
         for part in parts:
@@ -371,7 +386,7 @@ class Receiver(ABC, Generic[D]):
         return dispositions
 
     def _wait_for_database(self, alias: str) -> bool:
-        """Wait until the database answers. False: told to stop before it did."""
+        """Wait until the database is reachable. Return False if the receiver is stopped first."""
         failures = 0
         while True:
             failures += 1
@@ -405,14 +420,15 @@ class Receiver(ABC, Generic[D]):
             )
 
     def dispose_unwanted(self, received: Received[D]) -> None:
-        """Dispose of a message that no consumer of this process takes."""
+        """Acknowledge, retry or dead-letter a message that no consumer in this process handles."""
         queue, message = received.queue, received.message
         # The project's other consumers of this queue may run in another process.
         is_wanted = any(each.takes(message.topic) for each in queue.readers(all_consumers()))
         if not is_wanted:
             self._warn_of_unwanted(queue, message.topic)
         if queue.acknowledges_unwanted and not is_wanted:
-            # Not HANDLED: no handler ran, so Kafka's next record may still be what ended the last process.
+            # Do not use HANDLED. No handler ran, so Kafka's next record may still be the one that
+            # crashed the previous process.
             self.settle(received.delivery, Ack(Processed.DUPLICATE), message.attempt)
             notify(message_unwanted, queue=queue.name, message=message)
         else:
@@ -420,7 +436,7 @@ class Receiver(ABC, Generic[D]):
 
     def _warn_of_unwanted(self, queue: ConsumedQueue, topic: str) -> None:
         warning = f"{queue.name} {topic}"
-        # Senders choose the topics, so there may be any number of them.
+        # Producers choose the topics, so limit how many are remembered.
         if warning in self._warned or len(self._warned) >= MAX_WARNED_TOPICS:
             return
         self._warned.add(warning)
@@ -440,9 +456,10 @@ class Receiver(ABC, Generic[D]):
 def consumers_of(
     queues: Sequence[ConsumedQueue], names: Sequence[str], where: str
 ) -> tuple[Consumer, ...]:
-    """The named consumers, or all, that get what is in one of the queues, which stand there in the settings.
+    """Return the consumers that read any of the queues, limited to ``names`` if it is not empty.
 
-    Raises ``ImproperlyConfiguredOutbox`` where a queue has none, ``UnknownConsumer`` for a name without one.
+    ``where`` names the setting that defines the queues. Raise ``ImproperlyConfiguredOutbox`` if a
+    queue has no consumer, and ``UnknownConsumer`` if a name is not registered.
     """
     consumers = [consumer_named(name) for name in names] if names else all_consumers()
     if not consumers:
@@ -462,7 +479,7 @@ def consumers_of(
 
 
 def log_given_up(message_id: object, queue: str, reason: str) -> None:
-    """Say that a message becomes a dead letter."""
+    """Log that a message is being dead-lettered."""
     logger.error(
         "Message %r from %r is set aside: %s",
         message_id,
@@ -478,9 +495,9 @@ def log_given_up(message_id: object, queue: str, reason: str) -> None:
 
 
 def readable(message: Message) -> Message:
-    """The message, whose body is JSON of a size that may travel. Raises ``MalformedMessage``."""
+    """Return the message if its body is valid JSON. Otherwise, raise ``MalformedMessage``."""
     try:
-        read_json(message.body)  # not kept: every handler has a payload of its own
+        read_json(message.body)  # The result is not kept, because each handler gets its own copy.
     except (ValueError, RecursionError) as error:
         raise MalformedMessage("body", json_fault(error)) from None
     return message
@@ -497,7 +514,7 @@ def refuse_too_large(body: bytes) -> None:
 
 @lru_cache(maxsize=4096)
 def takers(consumers: tuple[Consumer, ...], topic: str) -> tuple[Consumer, ...]:
-    """Those of the consumers that take the topic."""
+    """Return the consumers, out of those given, that handle the topic."""
     return tuple(each for each in consumers if each.takes(topic))
 
 
@@ -507,7 +524,7 @@ def _takes_lists(consumers: tuple[Consumer, ...]) -> bool:
 
 
 def _database_away(consumer: Consumer, dispositions: Sequence[Disposition]) -> str:
-    """The alias of the consumer's database where that is why messages were not processed."""
+    """Return the alias of the consumer's database if its outage caused a failure, or else ""."""
     if any(isinstance(each, Postpone) and each.is_outage for each in dispositions):
         alias = inbox_alias(consumer)
         return "" if database_answers(alias) else alias

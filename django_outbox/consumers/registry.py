@@ -1,9 +1,9 @@
-"""@consumer: which handler takes which topics, under which name.
+"""The ``@consumer`` decorator and the registry of declared consumers.
 
-Plain data, filled while ``consumers.py`` modules are imported: no database, no settings, no broker.
-A slip inside one declaration raises there and then. What only shows between declarations, one name
-given twice, is reported by ``registry_problems`` for the system checks, and refused at use: two
-handlers under one name would share their inbox rows, and each would skip what the other has done.
+The registry is filled when the ``consumers.py`` modules are imported, without using the database,
+the settings or a broker. An invalid declaration raises an error immediately. A name that is used
+twice is reported by a system check, and raises an error when it is looked up. Two handlers with one
+name would share their inbox rows and skip each other's messages.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
 from django_outbox.messages import Message, TypedMessage
 from django_outbox.routing import matches, pattern_regex
 
-#: Takes a Message, or a list of them where the consumer has a batch size. What it returns is ignored.
+#: A function that takes a Message, or a list of them for a batch consumer. Its return value is
+#: ignored.
 Handler: TypeAlias = Callable[[Any], object]
 F = TypeVar("F", bound=Handler)
 E = TypeVar("E")
@@ -41,40 +42,48 @@ _ASYNC = (
 
 
 class Mode(StrEnum):
-    """When a message is recorded as processed."""
+    """The values of the ``mode`` option, which decides when a message is recorded as processed."""
 
     TRANSACTIONAL = "transactional"
-    """In the transaction of the effect, before the handler runs: an effect exactly once."""
+    """Record the message in the handler's transaction, so that its changes happen exactly once."""
     SEEN = "seen"
-    """After the handler has returned, outside of any transaction: at least once, for handlers that
-    are idempotent already or that call other systems."""
+    """Record the message after the handler has returned, and run the handler without a transaction.
+
+    The handler may run more than once. Use this mode for handlers that are idempotent or that call
+    other systems.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Consumer:
-    """A named handler of topics. The name is its identity in the inbox: keep it when code moves.
+    """A handler together with its name, its topics and its options, as declared by ``@consumer``.
 
-    Two declarations are never equal: they are looked up for every message, field by field it would take
-    longer than the rest.
+    The inbox records processed messages under the name, so keep the name when you move the code.
+    Instances are compared by identity, because they are looked up for every message and comparing
+    all fields would be slow.
     """
 
     name: str
     patterns: tuple[str, ...] = ()
-    """Topic patterns, as in AMQP: ``*`` is one word, ``#`` any number of words."""
+    """The topic patterns. As in AMQP, ``*`` matches one word and ``#`` any number of words."""
     handler: Handler = field(repr=False)
     mode: Mode = Mode.TRANSACTIONAL
     drop_stale: bool = False
-    """Skip a message whose sequence is not above what its aggregate has seen already."""
+    """Whether to skip a message unless its sequence is the highest so far for its aggregate."""
     max_attempts: int | None = None
-    """Deliveries before the dead-letter queue; None: ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``."""
+    """How many times a message is tried before it is dead-lettered. If None,
+    ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]`` applies.
+    """
     batch: int | None = None
-    """The handler takes a list of up to this many messages; None: one message."""
+    """The maximum size of the list that the handler receives. If None, it receives one message."""
     database: str | None = None
-    """The alias that the inbox row and the effect are written to; None: what the routers say."""
+    """The database alias for the inbox row and the transaction. If None, the routers choose it."""
     open: bool = True
-    """Open the payload's sealed members for the handler; False: it gets them as they travelled."""
+    """Whether the payload's encrypted fields are decrypted before the handler is called."""
     on_dead_letter: Callable[[Message, str], object] | None = field(default=None, repr=False)
-    """Called with the reason before a broker's message becomes a dead letter, again where that is repeated."""
+    """A function that is called with the message and the reason before the message is dead-lettered
+    on a broker. It may be called more than once for the same message.
+    """
     event_classes: tuple[type[Any], ...] = ()
     """If there are any, the handler gets each message as a ``TypedMessage`` of one of these classes."""
 
@@ -83,7 +92,7 @@ class Consumer:
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
     def call(self, argument: Any) -> None:
-        """Call the handler. Raises where it turns out to be async: nothing would have been done."""
+        """Call the handler. Raise an error if it returns a coroutine."""
         if self.event_classes and self.batch:
             argument = [typed_message(each, *self.event_classes) for each in argument]
         elif self.event_classes:
@@ -94,7 +103,7 @@ class Consumer:
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {_ASYNC}")
 
     def takes(self, topic: str) -> bool:
-        """Whether one of the patterns covers the topic."""
+        """Return whether any of the consumer's patterns matches the topic."""
         return any(matches(pattern, topic) for pattern in self.patterns)
 
 
@@ -170,14 +179,33 @@ def consumer(
     database: str | None = None,
     open: bool = True,  # noqa: A002 - what it does to the sealed members
 ) -> Callable[[Any], Any]:
-    """Make the function the consumer ``name`` of the topics that the patterns cover.
+    """Register the decorated function as a consumer of the given topics.
 
-    Instead of patterns, you can pass classes that are registered with ``@event_type``. The handler then
-    gets a ``TypedMessage``, whose ``event`` is an instance of the class.
+    The function receives a ``Message``. It is returned unchanged, so tests can call it directly. If
+    a topic has several consumers, each of them processes every message independently.
 
-    Two consumers of one topic are two names and two inbox rows. The function itself stays as it is
-    and can be called in tests. Raises ``ImproperlyConfiguredOutbox`` for a declaration that cannot
-    work; the options are the fields of :class:`Consumer`.
+    :param patterns: One or more topic patterns, in which ``*`` matches one word and ``#`` matches
+        any number of words. Alternatively, pass classes that are registered with ``@event_type``.
+        The function then receives a ``TypedMessage``, whose ``event`` is an instance of the class.
+    :param name: A unique name of up to 100 characters, under which the inbox records processed
+        messages. If you change it, redelivered messages are processed a second time.
+    :param mode: With ``"transactional"`` (the default), the function runs in the transaction that
+        records the message, so its database changes happen exactly once. With ``"seen"``, the
+        function runs without a transaction, and may run more than once for the same message.
+    :param drop_stale: If true, skip a message whose ``sequence`` is not higher than the highest one
+        that this consumer has seen for the same aggregate. Requires the transactional mode.
+    :param max_attempts: How many times a message from a broker is tried before it is dead-lettered,
+        from 1 to 32,000. The default is ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``. With the local
+        publisher, the relay's ``MAX_ATTEMPTS`` applies instead.
+    :param batch: If set, the function receives a list of up to this many messages, which are
+        processed in one transaction. Requires the transactional mode.
+    :param database: The alias of the database for the inbox row and the transaction. It must be the
+        database that the function writes to. By default, the database routers choose it.
+    :param open: If true (the default), the payload's encrypted fields are decrypted before the
+        function is called. If false, the function receives them still encrypted.
+    :returns: A decorator that registers the function.
+    :raises ImproperlyConfiguredOutbox: An option is invalid, or the function is async, is a
+        generator, or cannot be called with one argument.
     """
     if not patterns:
         raise ImproperlyConfiguredOutbox(
@@ -214,12 +242,16 @@ def consumer(
 
 
 def consumers_for(topic: str) -> list[Consumer]:
-    """The consumers that take this topic, by name. Raises where one name is taken twice."""
+    """Return the consumers that handle the topic, sorted by name. Raise if a name is not unique."""
     return [found for found in all_consumers() if found.takes(topic)]
 
 
 def consumer_named(name: str) -> Consumer:
-    """The consumer of this name. Raises ``UnknownConsumer``, or where the name is taken twice."""
+    """Return the consumer with this name.
+
+    Raise ``UnknownConsumer`` if there is none, and ``ImproperlyConfiguredOutbox`` if there are
+    several.
+    """
     found = _registered.get(name)
     if not found:
         raise UnknownConsumer(name, sorted(_registered))
@@ -227,17 +259,20 @@ def consumer_named(name: str) -> Consumer:
 
 
 def is_registered(name: str) -> bool:
-    """Whether a consumer of this name was declared."""
+    """Return whether a consumer with this name has been declared."""
     return name in _registered
 
 
 def all_consumers() -> list[Consumer]:
-    """Every consumer, by name. Raises ``ImproperlyConfiguredOutbox`` where a name is taken twice."""
+    """Return all consumers, sorted by name.
+
+    Raise ``ImproperlyConfiguredOutbox`` if two consumers have the same name.
+    """
     return [_the_only(_registered[name]) for name in sorted(_registered)]
 
 
 def registry_problems() -> list[tuple[str, str]]:
-    """What only shows when all declarations are there, as (problem, hint), for the system checks."""
+    """Return a (problem, hint) pair for each duplicate consumer name and unknown database alias."""
     shared = (
         "The name is a consumer's identity in the inbox: two handlers that share one each skip"
         " what the other has done. Give every handler a name of its own."
@@ -257,7 +292,7 @@ def registry_problems() -> list[tuple[str, str]]:
 
 @contextmanager
 def isolated_registry() -> Iterator[None]:
-    """An empty registry while the block lasts, for tests that declare consumers of their own."""
+    """Use an empty registry inside the block, for tests that declare their own consumers."""
     before = dict(_registered)
     _registered.clear()
     try:
@@ -268,8 +303,9 @@ def isolated_registry() -> Iterator[None]:
 
 
 def register_declared(new: Consumer) -> None:
-    """Make it known by its name."""
-    # A module that is imported again replaces its own; one function declared twice does not.
+    """Add the consumer to the registry under its name."""
+    # Reimporting a module replaces its consumers. Declaring the same function twice adds a
+    # duplicate.
     others = [
         old
         for old in _registered.get(new.name, [])
@@ -364,4 +400,4 @@ def _handler_problems(declared: Consumer) -> Iterator[str]:
         takes = "one list of messages" if declared.batch else "one message"
         yield f"the handler must be callable with one positional argument, {takes}."
     except ValueError:
-        return  # a builtin that does not tell its signature
+        return  # Some built-in functions have no signature to inspect.

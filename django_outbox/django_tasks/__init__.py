@@ -1,6 +1,7 @@
-"""Django's own tasks through the outbox: ``my_task.enqueue(…)`` commits with the transaction around it.
+"""A backend for Django's tasks framework that stores tasks in the outbox.
 
-A module of tasks may be loaded before the models are, so what needs them is imported at the first call.
+``my_task.enqueue(…)`` then commits with the surrounding transaction. A module that defines tasks
+may be imported before the models are loaded, so code that needs models is imported lazily.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
 
 __all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic"]
 
-#: The publisher that runs tasks itself, and the one that takes its place in a project's tests.
+#: The publishers that use no broker: the local publisher, and the one that replaces it in tests.
 _NO_BROKER = (LOCAL_PUBLISHER, "django_outbox.publishers.locmem.LocMemPublisher")
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -39,9 +40,10 @@ R = TypeVar("R")
 
 
 class OutboxBackend(BaseTaskBackend):
-    """``TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}``.
+    """A backend for Django's tasks that enqueues each task in the current transaction.
 
-    The option ``SEAL`` seals arguments and results wherever they are kept.
+    Use it with ``TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}``.
+    The option ``SEAL`` encrypts arguments and return values in the database and on the broker.
     """
 
     supports_defer = True
@@ -53,11 +55,11 @@ class OutboxBackend(BaseTaskBackend):
 
     @property
     def supports_priority(self) -> bool:  # type: ignore[override] # an attribute elsewhere
-        """A relay that runs tasks itself minds it; a broker's queue has an order of its own."""
+        """Return whether any queue's tasks are run by a relay. Brokers ignore task priorities."""
         try:
             settings = outbox_settings()
         except ImproperlyConfiguredOutbox:
-            return True  # a check says what is wrong, once the modules of tasks are loaded
+            return True  # A system check reports the error after the task modules are loaded.
         routes = (
             settings.routes.route_for(fitting_topic(DJANGO_TASKS, queue, "task"))
             for queue in self.queues or [DEFAULT_TASK_QUEUE_NAME]
@@ -69,15 +71,19 @@ class OutboxBackend(BaseTaskBackend):
 
     @property
     def supports_get_result(self) -> bool:  # type: ignore[override] # an attribute elsewhere
-        """A result is known as long as its message is kept."""
+        """Return whether results are available, which requires published messages to be kept."""
         return outbox_settings().retention.published != timedelta(0)
 
     def enqueue(
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]
     ) -> TaskResult[P, R]:
-        """Write the call in the current transaction; where none is open, in one of its own.
+        """Write a task message in the current transaction, or in a new one if none is open.
 
-        Raises a ``RefusedMessage`` for what could never be delivered. Nothing is written then.
+        :param task: The task to run.
+        :param args: The task's positional arguments.
+        :param kwargs: The task's keyword arguments.
+        :returns: A ``TaskResult`` with the status ``READY``.
+        :raises RefusedMessage: The message could never be delivered, so it was not written.
         """
         __traceback_hide__ = True
         return self._enqueue(task, args, kwargs, None).result
@@ -98,7 +104,12 @@ class OutboxBackend(BaseTaskBackend):
         return check_app_is_installed(f"TASKS[{self.alias!r}] sends tasks through the outbox")
 
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
-        """What is known of a call. Raises ``TaskResultDoesNotExist`` where it was pruned, too."""
+        """Return the current result of a task.
+
+        :param result_id: The ``id`` of the ``TaskResult`` that ``enqueue()`` returned.
+        :returns: A ``TaskResult`` with the task's current status.
+        :raises TaskResultDoesNotExist: The id is unknown, or the task message has been pruned.
+        """
         from django_outbox.django_tasks.calls import find_result
 
         return find_result(result_id)
@@ -132,9 +143,13 @@ def enqueue_with_key(
 
 
 def non_atomic(function: F) -> F:
-    """Run this task outside of a transaction, for one that takes long or calls other systems.
+    """Make a task run without a transaction, for example because it calls other systems.
 
-    Stands below ``@task``. It may run again where its worker dies before it was noted as done.
+    Put this decorator below ``@task``. The task may run again if it raises an exception, or if its
+    worker dies before the result is stored.
+
+    :param function: The task's function.
+    :returns: The same function, marked as non-atomic.
     """
     function.__dict__["django_outbox_non_atomic"] = True
     return function

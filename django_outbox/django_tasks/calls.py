@@ -1,7 +1,8 @@
-"""Calls of Django's tasks: the message that each is, the consumer that runs it, and what became of it.
+"""Enqueuing Django tasks as messages, running them in a consumer, and reading their results.
 
-The message alone has the arguments. ``TaskRun`` has the rest of the result, and is there from the first
-attempt on. By default a task runs in one transaction with its inbox row and its result.
+The arguments are stored only in the message. The rest of the result is stored in a ``TaskRun`` row,
+which is created at the first attempt. By default, a task runs in the same transaction that writes
+its inbox row and its result.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ from django_outbox.validation import json_text, refuse_oversized
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: The consumer that runs tasks.
+#: The name of the consumer that runs tasks.
 CONSUMER: Final = "django-tasks"
 
 
@@ -74,7 +75,7 @@ def enqueue_task(
     seal: bool,
     key: Key | None = None,
 ) -> KeyedResult[TaskResult[P, R]]:
-    """Write the call: in the current transaction, or else in one of its own."""
+    """Write the task message in the current transaction, or in a new one if none is open."""
     __traceback_hide__ = True
     given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
     # The id that enqueue will store, to which encrypted arguments are bound.
@@ -93,7 +94,7 @@ def enqueue_task(
             "run_after": task.run_after and task.run_after.isoformat(),
             "arguments": arguments,
         }
-        _task(payload)  # found here, or by no worker
+        _task(payload)  # Fail now if a worker would be unable to import the task.
         message = enqueue(topic, payload, message_id=given_id, available_at=task.run_after, key=key)
         if message.key_outcome is KeyOutcome.DROPPED:
             if not message.topic.startswith(f"{DJANGO_TASKS}."):
@@ -109,7 +110,7 @@ def enqueue_task(
 
 
 def find_result(result_id: str) -> TaskResult[..., Any]:
-    """What is known of a call. Raises ``TaskResultDoesNotExist``."""
+    """Return the current result of the task with this id, or raise ``TaskResultDoesNotExist``."""
     try:
         message_id = UUID(str(result_id))
     except ValueError:
@@ -130,12 +131,15 @@ def find_result(result_id: str) -> TaskResult[..., Any]:
 
 
 def _alias() -> str:
-    """Runs are where the inbox is: a result commits with its task."""
+    """Return the inbox's database alias, so that a result commits with the task's changes."""
     return alias_for(ProcessedMessage)
 
 
 def _status(message: OutboxMessage, run: TaskRun | None) -> TaskResultStatus:
-    """A relay that runs tasks itself gives up on the message; a broker's consumer, on the run."""
+    """Return the task's status, based on both its message and its ``TaskRun``.
+
+    A relay records a final failure on the message, but a broker's consumer records it on the run.
+    """
     # A return value is stored only in the commit of a task that succeeded, so it outranks the status column.
     if run and (run.status == TaskResultStatus.SUCCESSFUL or run.return_value is not None):
         return TaskResultStatus.SUCCESSFUL
@@ -176,7 +180,7 @@ def _result(
 
 
 def _task(payload: Any) -> Task[..., Any]:
-    """The task that a message calls, as its caller had it."""
+    """Import the task that the payload names, and apply the options it was enqueued with."""
     task = import_string(payload["task"])
     if not isinstance(task, Task):
         raise InvalidTask(
@@ -184,7 +188,7 @@ def _task(payload: Any) -> Task[..., Any]:
             " that one with @task."
         )
     run_after = payload["run_after"] and datetime.fromisoformat(payload["run_after"])
-    # A call that has waited while its route was led to a broker is run all the same.
+    # If the route was changed to a broker after the task was enqueued, ignore the priority.
     has_priority = task_backends[payload["backend"]].supports_priority
     return task.using(
         priority=payload.get("priority") if has_priority else 0,
@@ -195,7 +199,7 @@ def _task(payload: Any) -> Task[..., Any]:
 
 
 def _sealed(value: Any, topic: str, message_id: UUID, name: str, using: str) -> dict[str, str]:
-    """The value for its place in this call alone."""
+    """Encrypt the value so that it can only be decrypted as this field of this message."""
     __traceback_hide__ = True
     ring = keyring()
     verify_for_writing(ring, using)
@@ -215,13 +219,14 @@ def _opened(value: Any, topic: str, message_id: UUID, name: str) -> Any:
     )
 
 
-# In a worker: a relay whose publisher is the local one, or whatever receives from a broker.
+# Running tasks in a worker, which is a relay with the local publisher or a broker's receiver.
 
 
 def register_consumer() -> None:
-    """Have this process run tasks. A second time changes nothing."""
+    """Register the consumer that runs Django tasks, unless it is already registered."""
     if not is_registered(CONSUMER):
-        # In no transaction yet: others see that the task runs, and a task may want none.
+        # Use mode "seen", which opens no transaction. The RUNNING status must be visible to other
+        # processes, and a @non_atomic task must run without a transaction.
         register_declared(
             Consumer(
                 name=CONSUMER,
@@ -235,7 +240,7 @@ def register_consumer() -> None:
 
 
 def run_task(message: Message) -> None:
-    """Run the task that the message calls, and store its result."""
+    """Run the task that the message names, and store its result."""
     __traceback_hide__ = True
     _require_key_provider(message)
     run = _begin(message)
@@ -249,9 +254,10 @@ def run_task(message: Message) -> None:
             raise
         error, failed = raised, failure_of(raised, _alias())
         is_finished = _is_given_up(message, failed)
-        with suppress(DatabaseError):  # the attempt's own error is to be told
+        with suppress(DatabaseError):  # Do not hide the attempt's own error.
             _note_error(run, raised, failed, is_final=is_finished)
-    # Not while the exception is being handled: Django's own receiver would log its text, which may hold values.
+    # Send the signal outside the except block. Otherwise, Django's signal receiver would log the
+    # exception's text, which may contain personal data.
     if is_finished:
         _send_task_finished(message, run)
     if error is not None:
@@ -273,7 +279,7 @@ def _require_key_provider(message: Message) -> None:
 
 
 def give_up(message: Message, reason: str) -> None:
-    """End the run of a task whose message becomes a dead letter, unless it has ended."""
+    """Mark the task as failed when its message is dead-lettered, unless it has already finished."""
     __traceback_hide__ = True
     with suppress(DatabaseError, UnknownTenant), in_tenant_of(message):
         ended = (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
@@ -281,7 +287,9 @@ def give_up(message: Message, reason: str) -> None:
         run = runs.filter(message_id=message.id).first()
         if run is None:
             return
-        if run.status == TaskResultStatus.RUNNING:  # its last attempt could not say why
+        if (
+            run.status == TaskResultStatus.RUNNING
+        ):  # The last attempt crashed without storing an error.
             run.errors = [*run.errors, _given_up(reason)]
         now: Any = DatabaseNow()
         run.status, run.finished_at = TaskResultStatus.FAILED, now
@@ -290,13 +298,13 @@ def give_up(message: Message, reason: str) -> None:
 
 
 def _given_up(reason: str) -> dict[str, str]:
-    """The error of a task that has raised none."""
+    """Return an ``errors`` entry for a task that failed without raising an exception."""
     path = f"{OutboxError.__module__}.{OutboxError.__qualname__}"
     return {"exception_class_path": path, "traceback": f"{path}: {reason}\n"}
 
 
 def _begin(message: Message) -> TaskRun | None:
-    """Note that the task runs, for all to see. None: it has succeeded before."""
+    """Commit the status ``RUNNING`` and return the run, or None if the task already succeeded."""
     runs = TaskRun.objects.using(_alias())
     worker = f"{socket.gethostname()}:{os.getpid()}"
     run = runs.filter(message_id=message.id).first()
@@ -325,7 +333,7 @@ def _begin(message: Message) -> TaskRun | None:
 
 
 def _attempt(message: Message, run: TaskRun) -> bool:
-    """Call the task, and store what it returns. False: another worker has done it meanwhile."""
+    """Run the task and store its return value. Return False if another worker already ran it."""
     __traceback_hide__ = True
     result = _result_of(message, run)
     notify(signals.task_started, type(result.task.get_backend()), task_result=result)
@@ -342,7 +350,8 @@ def _attempt(message: Message, run: TaskRun) -> bool:
     except DatabaseError:
         raise
     except Exception as error:
-        # What it returned cannot be stored. Another attempt would do its work once more.
+        # The return value cannot be stored. Do not retry, because that would repeat the task's
+        # work.
         _note_error(run, error, failure_of(error, _alias()), is_final=True)
     return True
 
@@ -356,7 +365,7 @@ def _call(result: TaskResult[..., Any]) -> Any:
 def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
     __traceback_hide__ = True
     value: Any = {"return_value": normalize_json(returned)}
-    json_text(message.topic, value)  # refuses what a database would
+    json_text(message.topic, value)  # Raises for values that a database would reject.
     if is_wrapper(message.payload["arguments"]):
         value = _sealed(value, message.topic, message.id, "return_value", _alias())
     now: Any = DatabaseNow()
@@ -373,7 +382,8 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
     now: Any = DatabaseNow()
     run.status = TaskResultStatus.FAILED if is_final else TaskResultStatus.READY
-    # The task may have succeeded nevertheless: in another worker, or in a commit whose answer was lost.
+    # The task may still have succeeded, in another worker or in a commit whose confirmation was
+    # lost.
     runs = TaskRun.objects.using(_alias()).filter(pk=run.pk)
     runs.exclude(status=TaskResultStatus.SUCCESSFUL).update(
         status=run.status, finished_at=now if is_final else None, errors=run.errors
@@ -382,7 +392,10 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
 
 
 def _is_given_up(message: Message, failed: Failed) -> bool:
-    """Whether the relay that runs the task makes no other attempt. A broker's consumer says so by ``give_up``."""
+    """Return whether a relay ran the task and will not retry it.
+
+    For tasks that come from a broker, the receiver calls ``give_up`` instead.
+    """
     if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE):
         return False
     with suppress(DatabaseError):

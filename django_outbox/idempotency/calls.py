@@ -1,4 +1,4 @@
-"""``once_outside``: one call to another system for one message, whatever is killed in between."""
+"""``once_outside``, which keeps a crash or a redelivery from repeating an external request."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ from django_outbox.tenants import current_tenant, scoped_id
 from django_outbox.text import shortened
 from django_outbox.validation import MAX_DEPTH
 
-# Reservations: rows that are committed before the work they announce begins.
+# Reservations: rows that are committed before the work starts, so that other workers can see it.
 
 M = TypeVar("M", bound=Model)
 
 
 def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) -> bool:
-    """Commit a new row unless ``rows`` holds one already; whether it was new.
+    """Insert and commit a row unless ``rows`` already has one. Return whether it was inserted.
 
-    The conflict ends its transaction. Locking the row that was there in the same one deadlocks on
-    MySQL, where everybody who lost the race holds a shared lock on it already.
+    A conflict ends the transaction. Locking the existing row in the same transaction would deadlock
+    on MySQL, where every worker whose insert failed already holds a shared lock on it.
     """
     if rows.exists():
         return False
@@ -63,10 +63,10 @@ def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) ->
 
 @contextmanager
 def own_transaction(alias: str, remedy: str) -> Iterator[None]:
-    """A transaction that is committed when the block ends; the one around a ``TestCase`` passes.
+    """Open a transaction that commits when the block ends.
 
-    Raises ``InTransaction``, with what to do about it, where another one is open, and
-    ``MessageInProgress`` where another worker holds the same row for longer than such a transaction takes.
+    Raise ``InTransaction``, with ``remedy`` as its advice, if a transaction other than that of a
+    ``TestCase`` is already open. Raise ``MessageInProgress`` if a row lock times out.
     """
     database = database_for(alias)
     database.notice_lost_client()
@@ -79,22 +79,22 @@ def own_transaction(alias: str, remedy: str) -> Iterator[None]:
         yield
 
 
-# Calls to other systems: once_outside() makes one call for one message.
+# Requests to other systems.
 #
-# Another system is in no transaction of ours, so the call is reserved in a transaction of its own
-# before it is made, and its outcome is stored after it. A crash in between is found at the next
-# delivery as a call whose outcome is unknown: it is looked up, never simply made again.
+# Another system cannot take part in a database transaction. So a reservation is committed before
+# the request is made, and the outcome is stored afterwards. If the worker crashes in between, the
+# next delivery finds a request with an unknown outcome, and looks it up instead of repeating it.
 
-#: Characters of a call's name, the size of its column.
+#: The maximum length of a call's name, which is the size of its column.
 MAX_NAME = 100
 
-#: How long a duplicate waits before it asks again for a call that is under way.
+#: The longest time for which a message is postponed while another worker makes its call.
 _ASK_AGAIN = timedelta(seconds=30)
-#: How long the worker that has an outcome waits for a database that is away: nobody else has it.
+#: How long a worker waits for the database to store an outcome, which would otherwise be lost.
 _DATABASE_TIMEOUT: Final = timedelta(seconds=30)
 #: The ``last_error`` of a call that took effect, but whose outcome is not stored.
 _TOOK_EFFECT: Final = "the call took effect, and its outcome could not be stored"
-#: The only member of what is stored where a database's own JSON would refuse or change the outcome.
+#: The key under which an outcome is stored as text, if a JSON column would reject or change it.
 _AS_TEXT: Final = "$json"
 _REMEDY = (
     "Declare the consumer with mode='seen', and call once_outside outside of transaction.atomic()."
@@ -103,27 +103,39 @@ _REMEDY = (
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """The look-up's answer: the call took effect, and this is its outcome."""
+    """The result of a ``look_up`` function if the external request took effect.
+
+    :param outcome: The JSON-serializable value for ``once_outside`` to store and return.
+    """
 
     outcome: Any = field(repr=False)
 
 
 class NotMade(Enum):
-    """The look-up's answer: the call had no effect, so it can be made."""
+    """The result of a ``look_up`` function if the request had no effect and can be made again."""
 
     NOT_MADE = auto()
 
 
 NOT_MADE = NotMade.NOT_MADE
 
-#: Takes the key, returns what JSON can hold.
+#: A function that takes the idempotency key, makes the request and returns a JSON-serializable
+#: value.
 Call: TypeAlias = Callable[[str], Any]
-#: Takes the key and asks the other system; what it raises leaves the outcome unknown.
+#: A function that asks the other system about an idempotency key. If it raises, the outcome stays
+#: unknown.
 LookUp: TypeAlias = Callable[[str], Found | NotMade]
 
 
 def same_key_again(key: str) -> NotMade:
-    """A look-up for systems that honour the Idempotency-Key: making the call again is safe there."""
+    """Allow a request with an unknown outcome to be sent again with the same idempotency key.
+
+    Pass this function as ``look_up`` if the other system ignores repeated requests that have the
+    same ``Idempotency-Key`` header.
+
+    :param key: The idempotency key, which this function does not use.
+    :returns: Always ``NOT_MADE``.
+    """
     return NOT_MADE
 
 
@@ -136,33 +148,46 @@ def once_outside(
     lease: timedelta = timedelta(minutes=5),
     using: str | None = None,
 ) -> Any:
-    """Make one call to another system because of this message, and return its outcome.
+    """Make a request to another system once for this message, and return its outcome.
 
-    ``call`` gets the key to send as ``Idempotency-Key``, the message id, and returns what JSON can
-    hold (``NaN`` and ``Infinity`` too); a later delivery gets the stored outcome without a call. Where
-    a consumer makes several calls for one message, each has a ``name`` and a key of its own. ``lease``
-    must be longer than the call can take: after it, the call counts as abandoned.
+    If the message is redelivered, the stored outcome is returned and no request is made. Exceptions
+    from ``call`` and ``look_up`` are re-raised.
 
-    Raises ``ValueError`` for a name of more than 100 characters and a lease of no length;
-    ``InTransaction``; ``CallInProgress`` while another worker makes the call;
-    ``OutcomeUnknown`` where one was started, nobody knows how it ended, and there is no ``look_up``;
-    ``TypeError``, or the class of the database's error, where the call took effect and its outcome
-    cannot be stored: the row says so. What ``call`` and ``look_up`` raise is raised on.
+    :param message: The message that is being handled.
+    :param call: A function that makes the request. It receives the key to send as
+        ``Idempotency-Key``, and returns a JSON-serializable outcome, which may contain ``NaN`` and
+        ``Infinity``. It can raise ``CallRefused`` if the request certainly had no effect.
+    :param look_up: A function that is called with the key if the outcome of an earlier request is
+        unknown. It returns ``Found(outcome)`` or ``NOT_MADE``.
+    :param name: Distinguishes several requests for one message. Each name has its own key.
+    :param lease: How long the request stays reserved before its outcome counts as unknown. It must
+        be longer than the request can take.
+    :param using: The alias of the database that records the request. By default, the database
+        routers choose it.
+    :returns: The outcome, after conversion to JSON and back.
+    :raises ValueError: ``name`` has more than 100 characters, or ``lease`` is not positive.
+    :raises InTransaction: A transaction is open.
+    :raises CallInProgress: Another worker is making the request.
+    :raises OutcomeUnknown: An earlier request has an unknown outcome, and no ``look_up`` was given.
+    :raises TypeError: The request took effect, but its outcome is not JSON-serializable.
+    :raises django.db.DatabaseError: The database failed. If this happened after the request took
+        effect, the error's message says so.
     """
     if len(name) > MAX_NAME:
         raise ValueError(f"name has more than {MAX_NAME} characters.")
     if lease <= timedelta(0):
         raise ValueError("lease must be longer than the call can take.")
     alias = using or alias_for(ExternalCall)
-    # Tenants may use equal message ids, and the other system must not take their calls for one.
+    # Two tenants may use the same message id, but their requests need different idempotency keys.
     message_id = scoped_id(_stored_id(alias, message.identified(), name), current_tenant())
     return _CallReservation(alias, message_id, name, lease).make(call, look_up)
 
 
 def _stored_id(alias: str, message: Message, name: str) -> UUID:
-    """The message's id; or the one that a row has from before the source was part of ids.
+    """Return the message id under which the call is recorded.
 
-    The other system was sent a key made of it.
+    An older release may have recorded the call under the message's ``unbound_id``. That id is then
+    kept, because the other system has already received a key derived from it.
     """
     unbound = message.unbound_id
     if unbound is None:
@@ -170,18 +195,19 @@ def _stored_id(alias: str, message: Message, name: str) -> UUID:
     noted = {"consumer": current_context().consumer, "message_id": unbound}
     if not ExternalCall.objects.using(alias).filter(**noted, name=name).exists():
         return message.id
-    # A call has no topic. Where the inbox knows that it was for another one, it was another event's.
+    # The call's row has no topic. If the inbox has this id with another topic, the row belongs to a
+    # different event.
     inbox = ProcessedMessage.objects.using(alias_for(ProcessedMessage))
     return message.id if inbox.filter(**noted).exclude(topic=message.topic).exists() else unbound
 
 
 def idempotency_key(message_id: UUID, name: str) -> str:
-    """What the other system is sent as ``Idempotency-Key``, and can be asked for."""
+    """Return the ``Idempotency-Key`` for this message id and call name."""
     return str(uuid5(message_id, name) if name else message_id)
 
 
 class _CallReservation:
-    """One worker's lease on one call, fenced by a token."""
+    """One worker's reservation of an external request. A random token identifies the owner."""
 
     def __init__(self, alias: str, message_id: UUID, name: str, lease: timedelta) -> None:
         self.alias = alias
@@ -200,7 +226,7 @@ class _CallReservation:
         found = self._reserve(can_look_up=look_up is not None)
         if found and found.state == CallState.SUCCEEDED:
             return _from_stored(found.outcome)
-        if found and found.state != CallState.FAILED:  # nobody knows how it ended
+        if found and found.state != CallState.FAILED:  # The outcome is unknown.
             if look_up is None:
                 raise OutcomeUnknown(_TOOK_EFFECT if self.took_effect else "")
             answer = self._look_up(look_up)
@@ -233,9 +259,9 @@ class _CallReservation:
             raise
 
     def _reserve(self, *, can_look_up: bool) -> Any:
-        """Commit the reservation. Returns the row that was there, as it was found; None: there was none.
+        """Commit the reservation, and return the previous state of the row, or None if it is new.
 
-        Raises ``CallInProgress``.
+        Raise ``CallInProgress`` if another worker holds the reservation.
         """
         new = {**self.identity, **self._lease(attempts=1)}
         try:
@@ -247,7 +273,7 @@ class _CallReservation:
             raise self._in_progress() from None
 
     def _take_over(self, *, can_look_up: bool) -> Any:
-        """Take the lease on a call that was reserved before. Raises ``CallInProgress`` where it is live."""
+        """Take over an existing reservation. Raise ``CallInProgress`` if it is still active."""
         is_live = Q(lease_expires_at__gt=DatabaseNow())
         with own_transaction(self.alias, _REMEDY):
             found: Any = self._rows().select_for_update().annotate(is_live=is_live).get()
@@ -268,7 +294,7 @@ class _CallReservation:
         return ExternalCall.objects.using(self.alias).filter(**self.identity)
 
     def _lease(self, **changes: Any) -> dict[str, Any]:
-        """The columns of a call that this worker makes or looks up."""
+        """Return the column values that reserve the call for this worker."""
         return {
             "state": CallState.RESERVED,
             "lease_token": self.token,
@@ -278,7 +304,7 @@ class _CallReservation:
         }
 
     def _renew(self) -> None:
-        """Renew the lease for the call itself; whoever lost it meanwhile must not call."""
+        """Renew the lease before the call. Raise ``CallInProgress`` if the lease was lost."""
         held = self._rows().filter(lease_token=self.token)
         if not held.update(
             lease_expires_at=DatabaseNow() + self.lease,
@@ -289,17 +315,17 @@ class _CallReservation:
 
     def _mark_unknown(self, error: Exception) -> None:
         kind = error_summary(error)
-        # Where this cannot be written either, the lease runs out and says the same.
+        # If this write fails too, the lease expires, which also marks the outcome as unknown.
         with suppress(DatabaseError):
             self._finish(CallState.UNKNOWN, f"{_TOOK_EFFECT}: {kind}" if self.took_effect else kind)
 
     def _succeeded(self, outcome: Any) -> Any:
-        """Store the outcome; returns what a later delivery will be given.
+        """Store the outcome, and return it in the form that later deliveries will receive.
 
-        Errors of json and of the database may quote the outcome. So a new error is raised, outside of
-        any ``except`` block, where it would be chained to them.
+        JSON and database errors may quote the outcome. A new error is therefore raised instead,
+        outside any ``except`` block, so that Python does not chain it to the original error.
         """
-        __traceback_hide__ = True  # from error reports: the outcome may be personal
+        __traceback_hide__ = True  # The outcome may contain personal data.
         self.took_effect = True
         error: Exception = TypeError(
             "The call was made, but what it returned is not JSON and cannot be stored. Return the"
@@ -319,17 +345,19 @@ class _CallReservation:
         raise error
 
     def _store(self, outcome: Any) -> type[DatabaseError] | None:
-        """Write the outcome. Where the database does not take it: the class of its error.
+        """Write the outcome. Return None on success, or the class of the database error.
 
-        A server may have ended the connection, idle during a long call, or be away for a moment.
+        The write is retried, because the server may have closed the idle connection during a long
+        call, or may be down briefly.
         """
-        __traceback_hide__ = True  # a time limit may end the wait
+        __traceback_hide__ = True  # A time limit can raise an exception in this frame.
         until = time.monotonic() + _DATABASE_TIMEOUT.total_seconds()
         tries = 2
         while True:
             try:
                 with database_for(self.alias).atomic():
-                    # Not fenced: whoever holds the reservation by now, the call did take effect.
+                    # Do not check the token. The call took effect, whichever worker holds the
+                    # reservation now.
                     self._rows().exclude(state=CallState.SUCCEEDED).update(
                         **_no_lease(CallState.SUCCEEDED), outcome=outcome, last_error=""
                     )
@@ -351,7 +379,7 @@ class _CallReservation:
 
 
 def _no_lease(state: CallState) -> dict[str, Any]:
-    """The columns of a call without a lease."""
+    """Return the column values that set the call's state and clear its lease."""
     return {
         "state": state,
         "lease_token": None,
@@ -361,19 +389,19 @@ def _no_lease(state: CallState) -> dict[str, Any]:
 
 
 def _as_json(outcome: Any) -> tuple[str, Any] | None:
-    """The outcome as JSON in ASCII, and what that is read as; None where it cannot be written."""
+    """Return the outcome as ASCII JSON text and as its parsed value, or None if encoding fails."""
     try:
         text = json.dumps(outcome, cls=DjangoJSONEncoder)
         return text, json.loads(text)
-    except Exception:  # objects that are written as text may raise anything
+    except Exception:  # Converting an object to a string can raise any exception.
         return None
 
 
 def _is_plain(value: Any, levels: int = MAX_DEPTH) -> bool:
-    """Whether the JSON of every database gives this back as it is.
+    """Return whether the JSON column of every supported database stores this value unchanged.
 
-    PostgreSQL refuses NUL characters and halves of surrogate pairs, MariaDB what is nested deeply; MySQL
-    rounds numbers of more than 64 bits, and PostgreSQL makes whole numbers of large floats.
+    PostgreSQL rejects NUL characters and lone surrogates, and turns large floats into integers.
+    MariaDB rejects deeply nested values. MySQL rounds integers of more than 64 bits.
     """
     match value:
         case None | bool():
@@ -396,7 +424,7 @@ def _are_plain(values: list[Any], levels: int) -> bool:
 
 
 def to_stored(outcome: Any) -> Any:
-    """An outcome, read from JSON, as every database keeps it."""
+    """Convert a parsed JSON outcome to a form that every supported database stores unchanged."""
     return outcome if _is_plain(outcome) else {_AS_TEXT: json.dumps(outcome)}
 
 
@@ -405,11 +433,11 @@ def _from_stored(outcome: Any) -> Any:
     return json.loads(outcome[_AS_TEXT]) if is_text else outcome
 
 
-# Calls to other systems (``once_outside``) whose outcome nobody knows, and what people say became of them.
+# Listing external calls whose outcome is unknown, and resolving them by hand.
 
 
 def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
-    """The unresolved calls of each database that this project's consumers are known to write to."""
+    """Yield a queryset of the calls with an unknown outcome for each consumer database."""
     aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
     for alias in sorted(aliases):
         if router.allow_migrate_model(alias, ExternalCall):
@@ -421,11 +449,11 @@ def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
 def resolve(
     calls: ExternalCallQuerySet, *, took_effect: bool, outcome: Any = None, reason: str = ""
 ) -> int:
-    """Say what became of the unresolved ones of these calls; returns how many there were.
+    """Record whether the unresolved calls in the queryset took effect, and return their number.
 
-    A call that took effect is never made again: later deliveries of its message get the outcome, None where
-    nobody knows it. One that had no effect is made again at the next delivery. The reason is kept in
-    ``last_error``: write no personal data into it.
+    A call that took effect is never made again, and later deliveries of its message receive
+    ``outcome``. A call that had no effect is made again on the next delivery. ``reason`` is stored
+    in ``last_error``, so it must not contain personal data.
     """
     said = "said to have taken effect" if took_effect else "said to have had no effect"
     note = f"{said}: {' '.join(reason.split())}" if reason.strip() else said

@@ -78,7 +78,7 @@ def seekable_stream(request: Any) -> IO[bytes]:
 
 
 def finalize(request: Any, response: Any) -> Any:
-    """Have the REST framework view that handles the request finalize the response now, so that it can be rendered."""
+    """Call the REST framework view's ``finalize_response()`` to allow rendering."""
     view = request.parser_context["view"]
     return view.finalize_response(request, response, *view.args, **view.kwargs)
 

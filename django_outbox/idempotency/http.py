@@ -1,4 +1,4 @@
-"""``@idempotent_request``: a client may send a request again without fearing that it counts twice."""
+"""``@idempotent_request``, which lets clients safely repeat an HTTP request."""
 
 from __future__ import annotations
 
@@ -40,14 +40,15 @@ from django_outbox.logs import forget_frames
 from django_outbox.models import StoredResponse
 from django_outbox.tenants import current_tenant
 
-# Responses to idempotent requests: reserve a key, store what was answered, answer it again.
+# Reserving an idempotency key, storing the response and replaying it.
 #
 # The reservation is committed before the view runs, so that a second request sees it and is told to
-# wait. The response is stored in the view's transaction: there is one exactly where the effect is
-# committed, and a reservation whose lease has run out without one had no effect and is free again.
+# wait. The response is stored in the view's transaction, so it exists only if the view's changes
+# were committed. If a lease expires without a stored response, the request had no effect, and the
+# key can be used again.
 
 REPLAYED = "Idempotent-Replayed"
-#: The response headers that are stored. Cookies, and what middleware adds, are made anew each time.
+#: The response headers that are stored. Cookies and headers that middleware adds are not stored.
 KEPT_HEADERS = frozenset(
     {
         "cache-control",
@@ -63,7 +64,7 @@ KEPT_HEADERS = frozenset(
         "retry-after",
     }
 )
-#: Headers that mean nothing without the body they describe.
+#: Headers that describe the body. They are not stored if the body is not stored.
 _BODY_HEADERS = frozenset(
     {"content-disposition", "content-encoding", "content-language", "content-type", "etag"}
 )
@@ -75,22 +76,22 @@ _REMEDY = (
 
 
 class _LeaseLost(Exception):
-    """Another request has taken the key over; this one's effect is rolled back."""
+    """Another request has taken over the key, so this request's changes are rolled back."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The right to handle one request, until the lease ends or somebody else has taken it."""
+    """The exclusive right to handle a request, until another request takes it over."""
 
     alias: str
     key_digest: str
     token: UUID
 
     def store(self, response: HttpResponse, body: bytes | None, extra: Collection[str]) -> None:
-        """Store the response in the caller's transaction. Raises ``_LeaseLost``.
+        """Store the response in the caller's transaction, or raise ``_LeaseLost``.
 
-        What the database raises comes without the frames that held the response: error reports show
-        the variables of each.
+        Database errors are raised without their inner stack frames, because error reports would
+        show the response among the local variables.
         """
         __traceback_hide__ = True
         kept = KEPT_HEADERS.union(name.lower() for name in extra)
@@ -112,7 +113,7 @@ class Reservation:
             raise _LeaseLost
 
     def release(self) -> None:
-        """Give the key back: the request may be made again. Where that fails, the lease runs out."""
+        """Release the key, so that the request can be retried. If this fails, the lease expires."""
         with suppress(DatabaseError):
             self._reserved_row().delete()
 
@@ -124,9 +125,10 @@ class Reservation:
 def reserve(
     alias: str, identity: RequestIdentity, method: str, *, lease: timedelta, expires: timedelta
 ) -> Reservation | HttpResponse:
-    """Reserve the key in a transaction of its own; else the response that is given without calling the view.
+    """Reserve the key in a separate transaction, or return the response to send instead.
 
-    Raises ``InTransaction`` where it would not be its own.
+    A response is returned if the key is already in use. Raise ``InTransaction`` if a transaction is
+    already open.
     """
     if connections[alias].vendor == "mongodb":
         raise ImproperlyConfiguredOutbox(
@@ -150,7 +152,7 @@ def reserve(
                 lambda: _take_over(rows, identity, fresh) or reservation
             )
         except StoredResponse.DoesNotExist:
-            continue  # the reservation was released meanwhile
+            continue  # The reservation was released in the meantime.
         except MessageInProgress:
             return _in_progress()
 
@@ -158,7 +160,7 @@ def reserve(
 def _take_over(
     rows: QuerySet[StoredResponse], identity: RequestIdentity, fresh: dict[str, Any]
 ) -> HttpResponse | None:
-    """The response that the existing row calls for; None where the row had expired and is reserved anew."""
+    """Return the response for a key that is in use. If its row has expired, reserve it again."""
     is_answered = Q(status_code__isnull=False, expires_at__gt=DatabaseNow())
     is_live = Q(status_code=None, lease_expires_at__gt=DatabaseNow())
     with own_transaction(rows.db, _REMEDY):
@@ -178,7 +180,7 @@ def _take_over(
 
 
 def can_be_stored(response: HttpResponseBase) -> bool:
-    """Whether the answer is final, and so is given to every retry.
+    """Return whether the response is final, and so can be replayed to every retry.
 
     Server errors are not final, nor are statuses that ask the client to authenticate or to retry.
     """
@@ -200,9 +202,10 @@ def _replay(found: StoredResponse) -> HttpResponse:
 
 # The decorator.
 #
-# The behaviour of draft-ietf-httpapi-idempotency-key-header and of Stripe's interface: same key and
-# same request gives the stored response, same key and another request 422, still in progress 409,
-# key missing where required or malformed 400; problems as RFC 9457.
+# It follows draft-ietf-httpapi-idempotency-key-header and Stripe's API. A repeated request gets the
+# stored response, or 409 if the first one is still running. A key that is reused for a different
+# request gets 422. A malformed key, or a missing key that is required, gets 400. Error responses
+# use the format of RFC 9457.
 
 HEADER = "Idempotency-Key"
 View = TypeVar("View", bound=Callable[..., Any])
@@ -210,27 +213,33 @@ View = TypeVar("View", bound=Callable[..., Any])
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IdempotencyPolicy:
-    """What ``@idempotent_request`` does with a request that carries a key."""
+    """The options of ``@idempotent_request``."""
 
     required: bool = False
-    """Whether a request without a key is refused; else it is handled as if undecorated."""
+    """Whether a request without a key gets a 400 response. If false, the view handles it normally.
+    """
     methods: Collection[str] = ("POST", "PATCH")
-    """The others are idempotent by definition, or read only (RFC 9110, 9.2)."""
+    """The HTTP methods to protect. By default, methods that are already idempotent are left out."""
     expires: timedelta = timedelta(hours=24)
-    """How long the response is given again; afterwards the key is as good as new."""
+    """How long the stored response is replayed. After this time, the key counts as unused."""
     lease: timedelta = timedelta(minutes=1)
-    """Longer than the view can take: after it, a request that never ended no longer bars its retry."""
+    """How long an unfinished request blocks its retries. It must exceed the view's run time."""
     max_body: int = 256 * 1024
-    """Bytes; a longer body is not stored, and a retry gets status and headers only."""
+    """The size in bytes of the largest body that is stored. If the body is larger, a retry receives
+    only the status and the headers.
+    """
     store_body: bool = True
-    """False keeps personal data out of the table: a retry gets status and headers only."""
+    """Whether the response body is stored. Set it to false to keep personal data out of the table.
+    A retry then receives only the status and the headers.
+    """
     keep_headers: Collection[str] = ()
-    """Response headers to store besides those that describe the answer. Never cookies."""
+    """Additional response headers to store and replay. ``Set-Cookie`` is not allowed."""
     scope: Callable[[HttpRequest], str] = field(default=default_scope)
-    """Whose keys they are: the same key of two scopes is two keys."""
+    """A function that identifies the client, so that different clients can use the same key."""
     using: str = DEFAULT_DB_ALIAS
-    """The database of the view's effect; the view runs in one transaction on it. While a tenant is active,
-    the default is the database that the routers choose for that tenant."""
+    """The database that the view writes to, on which its transaction is opened. While a tenant is
+    active, the default is the database that the routers choose for that tenant.
+    """
 
     def __post_init__(self) -> None:
         for option, problem in self._problems():
@@ -256,13 +265,21 @@ def idempotent_request(view: View, /) -> View: ...
 @overload
 def idempotent_request(**options: Any) -> Callable[[View], View]: ...
 def idempotent_request(view: Any = None, /, **options: Any) -> Any:
-    """Let clients repeat requests to this view safely. The options are those of :class:`IdempotencyPolicy`.
+    """Decorate a view so that clients can safely repeat a request with an ``Idempotency-Key``
+    header.
 
-    Decorates a view function or a method of a class-based view, synchronous or asynchronous, in Django and in
-    Django REST framework. With django-ninja, use ``decorate_view(idempotent_request)``.
+    It works on view functions and on methods of class-based views, synchronous or asynchronous, in
+    Django and in Django REST framework. With django-ninja, use
+    ``decorate_view(idempotent_request)``.
 
-    The view runs in one transaction with the storing of its response. That transaction replaces the one of
-    ``ATOMIC_REQUESTS`` for the same database.
+    The view runs in a transaction that also stores its response. That transaction replaces the one
+    that ``ATOMIC_REQUESTS`` would open on the same database.
+
+    :param view: The view, if the decorator is used without parentheses.
+    :param options: Any of ``required``, ``methods``, ``expires``, ``lease``, ``max_body``,
+        ``store_body``, ``keep_headers``, ``scope`` and ``using``. See :class:`IdempotencyPolicy`.
+    :returns: The decorated view, or a decorator if only options were given.
+    :raises ImproperlyConfiguredOutbox: An option is invalid, or the decorator was put on a class.
     """
     policy = IdempotencyPolicy(**options)
     return _decorate(view, policy) if view is not None else partial(_decorate, policy=policy)
@@ -329,10 +346,10 @@ def _is_of_rest_framework(request: Any) -> bool:
 
 
 def _is_async(view: Any) -> bool:
-    """Whether the view returns a coroutine: an async function, or the dispatch() of an async class."""
+    """Return whether the view is an async function or the ``dispatch()`` of an async class."""
     if iscoroutinefunction(view):
         return True
-    # method_decorator hands over a partial of the bound method; dispatch() itself is always plain.
+    # method_decorator passes a partial of the bound method. dispatch() itself is never async.
     bound = inspect.unwrap(view, stop=lambda wrapped: isinstance(wrapped, partial))
     instance = getattr(getattr(bound, "func", None), "__self__", None)
     return bool(getattr(instance, "view_is_async", False))
@@ -358,7 +375,7 @@ def _answer(
     request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy, is_atomic: bool
 ) -> HttpResponseBase:
     if _is_exempt(request, policy):
-        # As if it were undecorated, ATOMIC_REQUESTS included.
+        # Behave like the undecorated view, which includes applying ATOMIC_REQUESTS.
         atomic = _wants_transaction(policy.using, is_atomic)
         with transaction.atomic(using=policy.using) if atomic else nullcontext():
             response: HttpResponseBase = call()
@@ -434,10 +451,10 @@ def _handle(
 
 
 def _store(reservation: Reservation, response: HttpResponseBase, policy: IdempotencyPolicy) -> bool:
-    """Store the response beside the effect; False where there is nothing to be given again."""
-    __traceback_hide__ = True  # from error reports: the body may be personal
+    """Store the response in the view's transaction. Return False if it must not be replayed."""
+    __traceback_hide__ = True  # The body may contain personal data.
     if response.status_code >= 500:
-        # Not stored, so the retry runs again: what it has done so far must not stay.
+        # A retry will run the view again, so the changes of this request must be rolled back.
         transaction.set_rollback(True, using=policy.using)
     if not can_be_stored(response) or transaction.get_rollback(using=policy.using):
         return False
@@ -458,7 +475,7 @@ def _rendered(response: Any) -> HttpResponseBase:
             " HttpResponse, so its changes were rolled back. Put the decorator on the view that returns the"
             " response. With django-ninja, write @decorate_view(idempotent_request)."
         )
-    # A lazy response would be rendered after the transaction; what it is must be known inside.
+    # Render a lazy response now, because its content must be stored inside the transaction.
     render = getattr(response, "render", None)
     rendered: HttpResponseBase = render() if callable(render) else response
     return rendered
@@ -475,7 +492,7 @@ def _in_progress() -> HttpResponse:
 
 
 def _problem(status: HTTPStatus, code: str, detail: str) -> HttpResponse:
-    """A problem document (RFC 9457); ``code`` tells programs which."""
+    """Return an error response in the RFC 9457 format, with a machine-readable ``code``."""
     content = {
         "type": "about:blank",
         "title": status.phrase,

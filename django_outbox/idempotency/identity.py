@@ -28,29 +28,31 @@ from django_outbox.idempotency import compat
 from django_outbox.tenants import current_tenant
 
 _CHUNK = 64 * 1024
-#: Characters; Stripe's bound.
+#: The maximum length of a key, which is the same as Stripe's.
 MAX_KEY = 255
 _QUOTED = re.compile(r'"((?:[\x20-\x21\x23-\x5b\x5d-\x7e]|\\["\\])*)"', re.ASCII)
-_BARE = re.compile(r"[\x21\x23-\x2b\x2d-\x7e]+", re.ASCII)  # visible, no quote, no comma
+_BARE = re.compile(r"[\x21\x23-\x2b\x2d-\x7e]+", re.ASCII)  # Visible ASCII except quote and comma.
 _ESCAPE = re.compile(r"\\(.)")
 
 
 class MalformedKey(ValueError):
-    """The header is no usable key. The text says why and holds nothing of it."""
+    """The ``Idempotency-Key`` header is invalid. The error message does not quote the header."""
 
 
 @dataclass(frozen=True, slots=True)
 class RequestIdentity:
-    """Two digests: which request this claims to be, and what it asks for."""
+    """Two digests that identify a request: one of its idempotency key and one of its content."""
 
     key_digest: str
-    """Of scope, method, path and key: the same for every retry."""
+    """The digest of the scope, method, path and key. It is the same for every retry."""
     fingerprint: str = field(repr=False)
-    """Of query, content type and body, under the key: differs when a key is used for another request."""
+    """The HMAC of the query string, content type and body. It detects a key that is reused for a
+    different request.
+    """
 
 
 def parse_key(header: str) -> str:
-    """The key in an ``Idempotency-Key`` header. Raises ``MalformedKey``."""
+    """Return the key in an ``Idempotency-Key`` header, or raise ``MalformedKey``."""
     text = header.strip(" \t")
     if quoted := _QUOTED.fullmatch(text):
         key = _ESCAPE.sub(r"\1", quoted[1])
@@ -64,8 +66,8 @@ def parse_key(header: str) -> str:
 
 
 def identify(request: HttpRequest, key: str, scope: str) -> RequestIdentity:
-    """Digest a request of Django or of REST framework. The view can still read the body in any way it likes."""
-    __traceback_hide__ = True  # from error reports: the scope may be somebody's credentials
+    """Compute the digests of a Django or REST framework request without consuming its body."""
+    __traceback_hide__ = True  # The scope may contain credentials.
     plain = compat.django_request(request) or request
     parts = [scope, plain.method or "", plain.path, key]
     if (tenant := current_tenant()) is not None:
@@ -78,10 +80,11 @@ def identify(request: HttpRequest, key: str, scope: str) -> RequestIdentity:
 
 
 def default_scope(request: HttpRequest) -> str:
-    """Who is asking: the user, else the credentials in ``Authorization``, else anybody.
+    """Return a string that identifies the client, so that clients cannot share idempotency keys.
 
-    Where clients renew tokens between retries without a Django session, pass a ``scope`` that says
-    whose token it is.
+    It is based on the authenticated user, or else on the ``Authorization`` header. All other
+    clients share one scope. If your clients have no Django session and renew their tokens between
+    retries, pass a ``scope`` function that returns the owner of the token.
     """
     user = getattr(request, "user", None)
     if user is not None and user.is_authenticated:
@@ -116,9 +119,10 @@ def _content(request: Any, plain: HttpRequest) -> Iterator[bytes]:
 
 
 def _multipart(request: HttpRequest, stream: Any) -> Iterator[bytes]:
-    """Yield the parts of a form, because a retry has another boundary between the same parts.
+    """Yield the fields and files of a multipart form, ignoring its boundary, which a retry changes.
 
-    The form is parsed separately, so that the view's own parsers and upload handlers run once and see everything.
+    The form is parsed separately, so that the view's own parsers and upload handlers run once and
+    receive the whole body.
     """
     __traceback_hide__ = True
     start = stream.tell()
