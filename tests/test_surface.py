@@ -204,15 +204,15 @@ def _documented() -> Iterator[str]:
     for page in ("checks.md", "encryption.md"):
         text = (reference / page).read_text(encoding="utf-8")
         yield from (f"check {each}" for each in re.findall(r"django_outbox\w*\.[EWI]\d{3}", text))
-    watching = (ROOT / "docs" / "howto" / "watching.md").read_text(encoding="utf-8")
+    monitoring = (reference / "monitoring.md").read_text(encoding="utf-8")
     metric = r"^\| `(django_outbox_\w+)` \| (\w+) \|([^|]*)\|"
-    for name, kind, labels in re.findall(metric, watching, re.M):
+    for name, kind, labels in re.findall(metric, monitoring, re.M):
         yield f"metric {name} {kind}"
         yield from (f"metric {name} label {each}" for each in re.findall(r"`(\w+)`", labels))
     signals = (reference / "signals.md").read_text(encoding="utf-8")
     for signal, arguments in re.findall(r"^\| `(\w+)` \| [^|]+ \| ([^|]+) \|$", signals, re.M):
         yield from (f"signal {signal}({each})" for each in re.findall(r"`(\w+)`", arguments))
-    logs = watching.partition("## Logs")[2]
+    logs = monitoring.partition("## Log events")[2]
     yield from (f"log event {each}" for each in re.findall(r"^\| `(\w+)` \|", logs, re.M))
 
 

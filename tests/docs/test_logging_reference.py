@@ -28,7 +28,8 @@ from tests.support.threads import Worker, wait_until
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/howto/watching.md").read_text(encoding="utf-8").partition("## Logs")[2]
 LEVELS = r"(?:debug|info|warning|error)(?:, (?:info|warning|error))*"
-LISTED = dict(re.findall(rf"^\| `(\w+)` \| ({LEVELS}) \|", PAGE, re.M))
+REFERENCE = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
+LISTED = dict(re.findall(rf"^\| `(\w+)` \| ({LEVELS}) \|", REFERENCE, re.M))
 METHODS = {"debug", "info", "warning", "error", "exception", "critical", "log"}
 
 

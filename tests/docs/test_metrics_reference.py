@@ -24,7 +24,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 KEDA = DOCS.parent / "deploy/kubernetes/keda.yaml"
 ALERTS = DOCS / "observability/outbox-alerts.yml"
 DASHBOARD = DOCS / "observability/outbox-dashboard.json"
-REFERENCE = (DOCS / "howto/watching.md").read_text(encoding="utf-8")
+REFERENCE = (DOCS / "reference/monitoring.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(django_outbox_\w+)` \| (\w+) \|([^|]*)\|", re.M)
 METRIC = re.compile(r"(django_outbox_\w+)(?:\{([^}]*)\})?")
 
