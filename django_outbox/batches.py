@@ -1,4 +1,8 @@
-"""What passes between the relay and the database: Limits in, Batch out, Settlements back. Pure values."""
+"""The values that the relay and the database layer exchange.
+
+The relay passes ``Limits`` to a claim, receives a ``Batch``, and writes back one ``Settlement`` for
+each row. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,93 +17,108 @@ from django_outbox.routing import EVERY_TOPIC, NO_TOPIC, Kind, TopicSelection
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How much one claim may take, for how long, and of what."""
+    """Which rows one claim may take, how many, and how long their lease lasts."""
 
     rows: int
     bytes: int
-    """Sum of the rows' ``size``; one row is taken whatever its size."""
+    """The maximum total ``size`` of the rows. The first row is claimed even if it is larger."""
     lease: timedelta
     topics: TopicSelection = EVERY_TOPIC
-    """Which topics this relay serves: its ``--topics``."""
+    """The topics that this relay publishes, as given by its ``--topics`` option."""
     reachable: TopicSelection = EVERY_TOPIC
-    """Which topics have a broker that is not known to be down."""
+    """The topics whose broker is not known to be down."""
     unordered: TopicSelection = NO_TOPIC
-    """Topics routed with ``ordering="none"``: their aggregate holds nothing back."""
+    """The topics routed with ``ordering="none"``, whose messages never wait for each other."""
     blocking: TopicSelection = NO_TOPIC
-    """Topics routed with ``on_dead="block"``: a dead message holds back its successors."""
+    """The topics routed with ``on_dead="block"``, whose dead messages block later ones."""
     kinds: tuple[str, ...] = (Kind.EVENT.value,)
-    """Rows of every other kind are left alone."""
+    """The kinds of rows to claim. Rows of any other kind are skipped."""
     unroutable_apart: bool = False
-    """Whether an unroutable message holds back only its own topic, and not its whole aggregate. It costs the
-    claim something: ask for it while there are such messages."""
+    """Whether an unroutable message blocks only its own topic instead of its whole aggregate.
+
+    This makes the claim slower, so set it only while unroutable messages exist.
+    """
     by_priority: bool = False
-    """Whether to take Django's tasks alone, the highest priority first."""
+    """Whether to claim only Django tasks, starting with the highest priority."""
     due_since: datetime | None = field(default=None, compare=False)
-    """Where the database ``supports_due_since``: pass over what was due earlier, unless that would
-    overtake any of it. No part of the rule, which is cached by the other fields."""
+    """Skip rows that became due before this time, unless that would break an aggregate's order.
+
+    It is used only if the database has ``supports_due_since``. It is excluded from comparisons
+    because the claim's query is cached by the other fields.
+    """
 
     @property
     def order(self) -> tuple[str, ...]:
-        """The columns by which rows are taken, as an index has them."""
+        """Return the columns by which a claim sorts rows, in the same order as in the index."""
         return ("niceness", "available_at", "id") if self.by_priority else ("available_at", "id")
 
 
-@dataclass(slots=True)  # not frozen, which triples what it costs to make one
+# Not frozen, because a frozen dataclass takes three times as long to create.
+@dataclass(slots=True)
 class Claimed:
-    """One row under lease, as it will be published."""
+    """A row that the relay has claimed, together with the message to publish."""
 
     row_id: int
     attempts: int
-    """The attempts that count, including this one."""
+    """The number of counted attempts, including the current one."""
     size: int
     message: Message
     unroutable_for: timedelta | None = None
-    """Time since the message was first found unroutable; None: never, since it was enqueued or requeued."""
+    """The time since the message was first found to be unroutable.
+
+    It is None if that has not happened since the message was enqueued or requeued.
+    """
     uncounted: int = 0
-    """1 if the column ``attempts`` includes one more, which only keeps the row's place in its aggregate."""
+    """1 if the ``attempts`` column includes an extra attempt that is not counted, otherwise 0.
+
+    The extra attempt only makes the row keep blocking the later messages of its aggregate.
+    """
     is_suspect: bool = False
     """Whether a relay died or lost its lease while it held the row. Such a row is published alone."""
 
     @property
     def charged(self) -> int:
-        """Attempts that count towards the limit: an unroutable row keeps one only to hold its place in order."""
+        """Return the number of attempts that count towards ``MAX_ATTEMPTS``.
+
+        An unroutable row has one extra attempt, which only keeps its position in its aggregate.
+        """
         return self.attempts if self.unroutable_for is None else self.attempts - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one claim took, in row-id order, with the token that fences its settling."""
+    """The rows of one claim in id order, and the lease token that is needed to settle them."""
 
     token: UUID
     claimed: tuple[Claimed, ...]
     lease: timedelta
     started: float
-    """Monotonic seconds of this process, read before the claim."""
+    """The value of ``time.monotonic()`` just before the claim."""
     prolonged: float = 0.0
-    """Monotonic seconds, read before the lease was last prolonged."""
+    """The value of ``time.monotonic()`` just before the lease was last extended."""
 
     def __len__(self) -> int:
         return len(self.claimed)
 
     @property
     def lease_end(self) -> float:
-        """Monotonic seconds before which the lease does not end."""
+        """Return the earliest monotonic time at which the lease can expire."""
         return max(self.started, self.prolonged) + self.lease.total_seconds()
 
     @property
     def half_time(self) -> float:
-        """Monotonic seconds at which half of the lease is spent, as it was claimed."""
+        """Return the monotonic time at which half of the original lease has passed."""
         return self.started + self.lease.total_seconds() / 2
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The broker has taken responsibility for the message."""
+    """The broker has confirmed the message, so the row is marked as published."""
 
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The message was not tried: back to pending, the attempt refunded."""
+    """The message was not sent. It becomes pending again, and the attempt is not counted."""
 
     stays_suspect: bool = False
     """Whether the row was being published alone, and has to be published alone the next time too."""
@@ -107,35 +126,35 @@ class Released:
 
 @dataclass(frozen=True, slots=True)
 class Expired:
-    """Its time was over before it was sent: discarded."""
+    """The message expired before it was sent, so it is discarded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """The attempt failed; due again after the delay."""
+    """The attempt failed, and the message becomes due again after ``delay``."""
 
     delay: timedelta
     reason: str
     cause: str = ""
-    """The reason as one of a few words, for counting: ``Receipt.kind``."""
+    """A short code for the failure, used in metrics. It is the value of ``Receipt.kind``."""
     is_charged: bool = True
-    """False: the message is unroutable, and keeps the attempts that it had."""
+    """Whether the attempt counts. It is False if the message is unroutable."""
     refund: int = 0
     """How much to subtract from the column ``attempts``."""
     holds_place: bool = False
-    """Whether the column ``attempts`` then includes one that does not count: see ``Claimed.uncounted``."""
+    """Whether ``attempts`` will include an uncounted attempt. See ``Claimed.uncounted``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dead:
-    """Attempts are exhausted: kept until somebody requeues or discards it."""
+    """The message has no attempts left. It stays in the table until it is requeued or discarded."""
 
     reason: str
     cause: str = ""
-    """As in Retry, or ``abandoned``: no attempt ever came back."""
+    """The same code as ``Retry.cause``, or ``abandoned`` if no attempt ever reported a result."""
     refund: int = 0
     """How much to subtract from the column ``attempts``."""
 
 
 Settlement: TypeAlias = Published | Released | Expired | Retry | Dead
-"""What becomes of a claimed row."""
+"""The outcome that the relay records for a claimed row."""

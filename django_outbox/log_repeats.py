@@ -1,9 +1,9 @@
-"""Count the log records of a fault that repeats itself, so that it hides no other.
+"""Summarise repeated log records, so that one recurring problem does not hide the others.
 
-While ``counting_repeats`` lasts, only the first warning or error of a kind is written as it is. Those that
-follow are counted, in lines that come after 10 s, 20 s, 40 s and so on; the last one says that it is over.
-
-``Repeats`` is a filter in every logger of this package, and a thread writes the lines that are due.
+While ``counting_repeats()`` is active, only the first warning or error of each kind is logged in
+full. Later ones are counted and reported in summaries after 10, 20, 40 seconds and so on. A last
+summary says that the problem has stopped. ``Repeats`` is added as a filter to every logger of this
+package, and a background thread writes the summaries.
 """
 
 from __future__ import annotations
@@ -21,33 +21,36 @@ from typing import Final, TypeAlias
 from django_outbox.logs import package_loggers
 from django_outbox.times import in_words
 
-#: Seconds until the first line that counts; each further one takes twice as long as the one before.
+#: Seconds until the first summary. The interval doubles after each summary.
 _FIRST_INTERVAL: Final = 10.0
 _LONGEST_INTERVAL: Final = 600.0
-#: Seconds without another record after which a fault is over: twice its longest pause, within these bounds.
+#: A problem counts as over when no record has arrived for twice the longest gap between its
+#: records. These are the limits of that time, in seconds.
 _SHORTEST_QUIET: Final = 60.0
 _LONGEST_QUIET: Final = 600.0
-#: Seconds between two searches for lines that are due.
+#: Seconds between two checks for summaries that are due.
 _DUE_INTERVAL: Final = 2.0
-#: Kinds that are told apart, and how many of them may differ by their reason alone.
+#: The maximum number of kinds to track, and how many of them may differ only in their reason.
 _MOST_KINDS: Final = 500
 _MOST_REASONS: Final = 10
 
-#: What makes a kind, beside event and reason: names out of code and settings, never a value of a message.
+#: The attributes that define a record's kind, in addition to its event and reason. They contain
+#: names from code and settings, never values from a message.
 _FIELDS = ("topic", "consumer", "queue", "publisher", "database", "error", "raised_at", "path")
-#: No warning, but as frequent as the failures that it follows.
+#: This event is summarised even below the warning level, because it follows every failure.
 _FREQUENT: Final = "delivery_retried"
-#: The event that ends an outage, and the one that began it.
+#: Maps each event that ends an outage to the event that starts it.
 _ENDS: Final = {
     "breaker_closed": "breaker_opened",
     "database_back": "database_away",
     "receiving_again": "receiving_ended",
 }
-#: Their reason may change while the outage lasts, and its end has a line of its own.
+#: The events of an outage. Their reason is ignored because it can change during the outage, and
+#: they need no final summary because another event reports the end.
 _OUTAGES: Final = {*_ENDS, *_ENDS.values()}
 
 SeriesKey: TypeAlias = tuple[str, ...]
-"""Event, ``_FIELDS`` and reason."""
+"""The kind of a record: its event, the values of ``_FIELDS``, and its reason."""
 
 
 def _kind_of(record: logging.LogRecord) -> SeriesKey:
@@ -60,11 +63,14 @@ def _kind_of(record: logging.LogRecord) -> SeriesKey:
 
 
 class _Summary(logging.LogRecord):
-    """A record that counts others."""
+    """A log record that reports how many similar records were suppressed."""
 
 
 class _Series:
-    """The records of one kind, the first of which was written. Times are those of the clock."""
+    """Counts the log records of one kind that follow the first one, which was logged in full.
+
+    All times are seconds from the clock of ``Repeats``.
+    """
 
     def __init__(self, first: logging.LogRecord, now: float) -> None:
         self._latest, self._level = first, first.levelno
@@ -73,7 +79,7 @@ class _Series:
         self._longest_pause = 0.0
         self._total = _messages_of(first)
         self.uncounted = 0
-        """Messages since the last line."""
+        """The number of messages that no summary has reported yet."""
         self.repeats = 0
 
     def add(self, record: logging.LogRecord, now: float) -> None:
@@ -84,27 +90,27 @@ class _Series:
         self.repeats += 1
 
     def restart(self, now: float) -> None:
-        """The outage has ended, which another record says. Should it begin again, that is counted soon."""
+        """Reset the count and the interval after an outage, so that a new one is reported soon."""
         self.uncounted, self._counted_at, self._interval = 0, now, _FIRST_INTERVAL
 
     def is_due(self, now: float) -> bool:
-        # After a pause it may be over, and the last line counts the rest.
+        # After a gap the problem may be over, so leave the remaining count to the final summary.
         is_recent = now - self._last_at < _FIRST_INTERVAL
         return is_recent and now >= self._counted_at + self._interval
 
     def is_over(self, now: float) -> bool:
         quiet = min(max(2 * self._longest_pause, _SHORTEST_QUIET), _LONGEST_QUIET)
-        # One alone may be the first of many that come rarely.
+        # Wait longer after a single record, because it may be the first of an infrequent series.
         return now - self._last_at >= (quiet if self.repeats else _LONGEST_QUIET)
 
     def count(self, now: float) -> logging.LogRecord:
-        """A record like the latest one that counts those since the last line."""
+        """Return a copy of the latest record with the count since the previous summary."""
         words = f"{self.uncounted:,} more of these in {_in_words(now - self._counted_at)}"
         self._counted_at, self._interval = now, min(2 * self._interval, _LONGEST_INTERVAL)
         return self._summary(words, self._level)
 
     def end(self, now: float) -> logging.LogRecord:
-        """A record like the latest one that says that no more of them come."""
+        """Return a copy of the latest record that says that the problem has stopped."""
         lasted, quiet = self._last_at - self._began_at, now - self._last_at
         words = (
             f"over: {self._total:,} of these in {_in_words(lasted)}, none for {_in_words(quiet)}"
@@ -129,7 +135,7 @@ def _in_words(seconds: float) -> str:
 
 
 class Repeats(logging.Filter):
-    """Lets the first record of each kind pass and counts the others. Any thread may use it."""
+    """A thread-safe log filter that passes the first record of each kind and counts the others."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         super().__init__()
@@ -139,18 +145,18 @@ class Repeats(logging.Filter):
         self._series: dict[SeriesKey, _Series] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether the record is written: it is no fault, or the first of its kind."""
+        """Return whether to log the record. Repeated problems are logged only at ``DEBUG`` level."""
         is_fault = record.levelno >= logging.WARNING or getattr(record, "event", "") == _FREQUENT
-        # A forked process has the filter and not the thread that writes what was counted.
+        # A forked process inherits the filter, but not the thread that writes the summaries.
         is_counted = is_fault and self._process == os.getpid() and not isinstance(record, _Summary)
         if not is_counted or self.admit(record):
             return True
-        # Whoever asks for a line about every delivery gets one about every failure, too.
+        # At DEBUG level every delivery is logged, so log every failure too.
         record.levelno, record.levelname = logging.DEBUG, logging.getLevelName(logging.DEBUG)
         return logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
 
     def admit(self, record: logging.LogRecord) -> bool:
-        """Whether the fault is the first of its kind. False: it was counted."""
+        """Return True if the record is the first of its kind. Otherwise count it and return False."""
         now, kind = self._clock(), _kind_of(record)
         with self._lock:
             if outage := self._series.get((_ENDS.get(kind[0], ""), *kind[1:])):
@@ -163,7 +169,10 @@ class Repeats(logging.Filter):
             return False
 
     def due(self, *, at_the_end: bool = False) -> list[logging.LogRecord]:
-        """The lines whose time has come; ``at_the_end`` those for all that no line has counted."""
+        """Return the summaries that are due now.
+
+        If ``at_the_end`` is true, return a summary for every count that has not been reported yet.
+        """
         now = self._clock()
         lines = []
         with self._lock:
@@ -178,7 +187,7 @@ class Repeats(logging.Filter):
         return lines
 
     def _bounded(self, kind: SeriesKey) -> SeriesKey:
-        """The kind itself, or one that stands for several where there are too many."""
+        """Return the kind, or a more general kind if too many are already being tracked."""
         if kind in self._series:
             return kind
         if sum(other[:-1] == kind[:-1] for other in self._series) >= _MOST_REASONS:
@@ -188,15 +197,15 @@ class Repeats(logging.Filter):
 
 @contextmanager
 def counting_repeats() -> Iterator[None]:
-    """While the block lasts, write the first record of each kind and count the others, in all threads.
+    """Summarise repeated warnings and errors from all threads while the ``with`` block runs.
 
-    For processes that work on their own.
+    It is meant for unattended processes, such as relays and consumers.
     """
     repeats, ended = Repeats(), threading.Event()
 
     def write_due() -> None:
         while not ended.wait(_DUE_INTERVAL):
-            add_filter()  # modules may be imported late
+            add_filter()  # Modules that were imported later have new loggers.
             _write(repeats.due())
 
     def add_filter() -> None:

@@ -1,4 +1,4 @@
-"""What log lines have in common: which message they belong to, and words for counts and errors."""
+"""Logging helpers that add message context to records and describe errors without their values."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final
 from django_outbox.context import current_context
 from django_outbox.text import printable
 
-#: Where the standard library and installed packages are.
+#: The path prefixes of the standard library and of installed packages.
 _INSTALLED: Final = (
     "<frozen",
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
@@ -20,13 +20,14 @@ _INSTALLED: Final = (
 
 
 class ContextFilter(logging.Filter):
-    """Gives every record ``correlation_id``, ``causation_id`` and ``consumer``; lets all of them pass.
+    """A log filter that adds ``correlation_id``, ``causation_id`` and ``consumer`` to every record.
 
-    Empty strings outside of any handling. What a record brings along in ``extra`` is left as it is.
+    The values describe the message that is being handled, and are empty strings if there is none.
+    Values that were passed in ``extra`` are kept. The filter never drops a record.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Fill the three attributes in."""
+        """Add the three attributes to the record and return True."""
         context = current_context()
         for name in ("correlation_id", "causation_id", "consumer"):
             if not hasattr(record, name):
@@ -58,12 +59,15 @@ def package_loggers() -> list[logging.Logger]:
 
 
 def messages_in_words(count: int) -> str:
-    """``1 message``, ``41,200 messages``: for lines that people read."""
+    """Return a count as text, such as ``1 message`` or ``41,200 messages``."""
     return "1 message" if count == 1 else f"{count:,} messages"
 
 
 def class_name(error: BaseException) -> str:
-    """The exception's class, with its module where that tells anything. No text: it may hold values."""
+    """Return the name of the exception's class, with its module unless it is a built-in class.
+
+    The exception's message is left out because it may contain personal data.
+    """
     kind = type(error)
     return (
         kind.__qualname__
@@ -73,14 +77,15 @@ def class_name(error: BaseException) -> str:
 
 
 def where_raised(error: BaseException) -> str:
-    """The traceback without the exception's text, which may hold values."""
+    """Return the traceback without the exception's message, which may contain personal data."""
     return "".join(traceback.format_tb(error.__traceback__)).rstrip()
 
 
 def raised_at(error: BaseException) -> str:
-    """The last line of the project's own code on the way to the error, as ``handlers.py:42``.
+    """Return the innermost line of project code in the traceback, such as ``handlers.py:42``.
 
-    Without any, the line that raised: one line of a library raises for many callers.
+    Project code is preferred because one line in a library raises errors for many callers. If the
+    traceback has no project code, return the line that raised the exception.
     """
     places = [(f.f_code.co_filename, line) for f, line in traceback.walk_tb(error.__traceback__)]
     own = [place for place in places if not place[0].startswith(_INSTALLED)]
@@ -88,7 +93,7 @@ def raised_at(error: BaseException) -> str:
 
 
 def forget_frames(error: BaseException | None) -> None:
-    """Take the frames from an error and its causes: error reports show the variables of each."""
+    """Remove the tracebacks of an exception and its causes, to keep local variables out of reports."""
     while error is not None:
         error.__traceback__ = None
         error = error.__cause__ or error.__context__

@@ -29,51 +29,71 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Publishing:
-    """One round that a publisher is called with."""
+    """The details of one call of a publisher, as passed to ``Observer.publishing()``."""
 
     publisher: str
-    """Its alias."""
+    """The publisher's alias."""
     messages: Sequence[Message]
-    """What is handed over. An observer may put copies with more headers in their place, when it enters."""
+    """The messages to publish.
+
+    When its context is entered, an observer may replace them with copies that have extra headers.
+    """
     receipts: Sequence[Receipt] = ()
-    """What came back; there when the observer leaves, unless the publisher raised."""
+    """The publisher's receipts. They are set before the context exits, unless the publisher raised.
+    """
 
 
 @dataclass(slots=True)
 class Consuming:
-    """Messages that one consumer handles in one transaction."""
+    """The messages that one consumer handles in one transaction."""
 
     consumer: str
     messages: Sequence[Message]
     processed: Sequence[Processed] = ()
-    """What became of each; there when the observer leaves, unless the consumer raised."""
+    """The outcome of each message. It is set before the context exits, unless the consumer raised.
+    """
 
 
 class Observer:
-    """Watches messages pass. Every method may be overridden; as it stands, none does anything.
+    """The base class for integrations that trace or time messages.
 
-    Called in the thread that does the work, which waits for it.
+    Override the methods that you need; by default they do nothing. Register an instance with
+    ``add_observer()``. The methods run synchronously in the thread that handles the message, so
+    keep them fast.
     """
 
     def headers_for(
         self, topic: str, message_id: UUID, given: Mapping[str, HeaderValue]
     ) -> Mapping[str, str]:
-        """Headers for a new message, in its producer's transaction. ``given``: what it has already.
+        """Return extra headers for a new message. This is called in the producer's transaction.
 
-        A header of the same name that the caller gave is kept.
+        :param topic: The message's topic.
+        :param message_id: The message's id.
+        :param given: The headers that the message already has.
+        :returns: The headers to add. They do not replace existing headers with the same name.
         """
         return {}
 
     def publishing(self, publishing: Publishing) -> AbstractContextManager[object]:
-        """Around one call of a publisher."""
+        """Return a context manager that wraps one call of a publisher.
+
+        :param publishing: The publisher's alias, the messages and, after the call, their receipts.
+        """
         return nullcontext()
 
     def consuming(self, consuming: Consuming) -> AbstractContextManager[object]:
-        """Around one transaction of a consumer, its commit included."""
+        """Return a context manager that wraps one transaction of a consumer, including the commit.
+
+        :param consuming: The consumer's name, the messages and, afterwards, their outcomes.
+        """
         return nullcontext()
 
     def task_bypassed(self, task: str, reason: str) -> None:
-        """Note that Celery sends a call of this task to the broker without the outbox."""
+        """Record that Celery sends a task message to the broker without the outbox.
+
+        :param task: The task's name.
+        :param reason: Why the outbox was not used.
+        """
 
 
 _observers: tuple[Observer, ...] = ()
@@ -81,29 +101,36 @@ _UNOBSERVED = nullcontext()
 
 
 def add_observer(observer: Observer) -> None:
-    """Call this observer from here on. A second time changes nothing."""
+    """Register an observer. Registering the same observer again has no effect.
+
+    :param observer: The observer to call from now on.
+    """
     global _observers
     if observer not in _observers:
         _observers = (*_observers, observer)
 
 
 def remove_observer(observer: Observer) -> None:
-    """Call this observer no more."""
+    """Unregister an observer.
+
+    :param observer: An observer that was passed to ``add_observer()``.
+    """
     global _observers
     _observers = tuple(each for each in _observers if each is not observer)
 
 
 def is_observed() -> bool:
-    """Whether anybody watches."""
+    """Return whether any observer is registered."""
     return bool(_observers)
 
 
 def carried_headers(
     topic: str, message_id: UUID, given: Mapping[str, HeaderValue] | None
 ) -> Mapping[str, HeaderValue]:
-    """The headers of a new message: the caller's own, and what observers want it to carry.
+    """Return the caller's headers for a new message, plus the headers that observers add.
 
-    What would not travel is left out: an event is not refused for the sake of its trace.
+    An observer's headers are dropped if they would make the message invalid, because tracing must
+    never prevent an event from being enqueued.
     """
     headers: dict[str, HeaderValue] = dict(given or {})
     for observer in _observers:
@@ -126,18 +153,21 @@ def task_bypassed(task: str, reason: str) -> None:
 
 
 def publishing(round_: Publishing) -> AbstractContextManager[object]:
-    """Around the call that publishes this round."""
+    """Return a context manager that lets all observers wrap one call of a publisher."""
     return _around("publishing", round_) if _observers else _UNOBSERVED
 
 
 def consuming(work: Consuming) -> AbstractContextManager[object]:
-    """Around the transaction in which a consumer takes these messages."""
+    """Return a context manager that lets all observers wrap one transaction of a consumer."""
     return _around("consuming", work) if _observers else _UNOBSERVED
 
 
 @contextmanager
 def _around(method: str, about: Publishing | Consuming) -> Iterator[None]:
-    """Enter the contexts of all observers; what they raise is logged, and nothing is suppressed."""
+    """Enter the context of every observer.
+
+    Exceptions that observers raise are logged. Observers cannot suppress the block's exceptions.
+    """
     with ExitStack() as stack:
         for observer in _observers:
             try:

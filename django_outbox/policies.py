@@ -1,4 +1,4 @@
-"""Settings as values: retries, retention, backends and consumers. And the delay of a retry. Pure."""
+"""Value objects for parsed settings, and the calculation of retry delays. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 @dataclass(frozen=True, slots=True)
 class PublisherConfig:
-    """One entry of ``OUTBOX["PUBLISHERS"]``: the class's path and what it is made with."""
+    """One entry of ``OUTBOX["PUBLISHERS"]``: the import path of the class, and its options."""
 
     backend: str
     options: Mapping[str, Any] = field(default_factory=dict, repr=False)
@@ -19,7 +19,7 @@ class PublisherConfig:
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """How long a failed message waits, and when it is given up."""
+    """How long a failed message waits before a retry, and how many attempts it gets."""
 
     base: timedelta = timedelta(seconds=1)
     cap: timedelta = timedelta(hours=1)
@@ -28,16 +28,20 @@ class RetryPolicy:
 
 @dataclass(frozen=True, slots=True)
 class UnroutablePolicy:
-    """How long an unroutable message is tried, and how soon it shows that it has somewhere to go."""
+    """How long an unroutable message is retried, and how often its topic is tested again."""
 
     timeout: timedelta = timedelta(days=1)
     probe_interval: timedelta = timedelta(seconds=30)
-    """At most so long after another, one message of each topic is tried."""
+    """The longest time between two attempts to publish some message of an unroutable topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How long settled rows are kept. None: for ever. Zero for published: deleted at settle."""
+    """How long finished rows are kept.
+
+    None keeps them forever. If ``published`` is zero, a message is deleted as soon as it is
+    published.
+    """
 
     published: timedelta | None = timedelta(days=7)
     discarded: timedelta | None = timedelta(days=30)
@@ -47,7 +51,7 @@ class Retention:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveConfig:
-    """``OUTBOX["ARCHIVE"]``: the path of a callable, or of a class and what it is made with."""
+    """The ``OUTBOX["ARCHIVE"]`` setting: the import path of a callable or class, and its options."""
 
     backend: str
     options: Mapping[str, Any] = field(default_factory=dict, repr=False)
@@ -55,36 +59,37 @@ class ArchiveConfig:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerSettings:
-    """``OUTBOX["CONSUMERS"]``: how deliveries are repeated and timed, and where "seen" is kept."""
+    """The ``OUTBOX["CONSUMERS"]`` setting: retries, timeouts, and where processed ids are stored."""
 
     retry: RetryPolicy = field(default_factory=lambda: RetryPolicy(cap=timedelta(minutes=5)))
     seen_in: Literal["table", "cache"] = "table"
     cache: str = "default"
-    """The alias in ``CACHES``, where ``seen_in`` is the cache."""
+    """The alias in ``CACHES`` to use if ``seen_in`` is ``"cache"``."""
     consumer_timeout: timedelta = timedelta(minutes=30)
-    """RabbitMQ's own setting of that name: how long it waits for an ack."""
+    """How long RabbitMQ waits for an acknowledgement. It mirrors RabbitMQ's setting of this name.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class CelerySettings:
-    """``OUTBOX["CELERY"]``: which calls of tasks become rows, and how they are kept."""
+    """The ``OUTBOX["CELERY"]`` setting: which task calls use the outbox, and how they are stored."""
 
     outside_transaction: Literal["send", "enqueue", "error"] = "send"
-    """What becomes of a call where no transaction is open."""
+    """What to do when a task is called outside a transaction."""
     exclude: tuple[str, ...] = ()
-    """Patterns of the names of tasks that Celery sends itself."""
+    """Name patterns of the tasks that Celery sends directly, without the outbox."""
     seal: bool = False
-    """Whether arguments are sealed while they are in the table."""
+    """Whether task arguments are encrypted while they are stored in the outbox table."""
 
 
 _random = random.SystemRandom()
 
 
 def retry_delay(attempts: int, policy: RetryPolicy, rng: random.Random = _random) -> timedelta:
-    """How long to wait after the given number of failed attempts.
+    """Return how long to wait before a retry, given the number of failed attempts.
 
-    Evenly random between nothing and an exponential ceiling ("full jitter", Brooker 2015). The
-    exponent is clamped: any number of attempts is safe.
+    The delay is a uniformly random value between zero and a limit that doubles with each attempt
+    ("full jitter", Brooker 2015). The exponent is capped, so it cannot overflow.
     """
     base, cap = policy.base.total_seconds(), policy.cap.total_seconds()
     exponent = min(max(attempts, 1) - 1, 30)

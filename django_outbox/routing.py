@@ -1,4 +1,4 @@
-"""Routes: which publisher a topic goes to, and how strictly its order is kept."""
+"""Routes, which assign each topic to a publisher and define how strictly its order is kept."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from enum import StrEnum
 from functools import cached_property, lru_cache
 from itertools import pairwise
 
-# Topic patterns, with the meaning that AMQP topic exchanges give them.
+# Topic patterns work as in AMQP topic exchanges (AMQP 0-9-1, section 3.1.3.3).
 #
-# ``*`` stands for exactly one word, ``#`` for any number of words, none included; words are separated
-# by dots (AMQP 0-9-1, 3.1.3.3). One meaning for routes, consumers, the relay's ``--topics`` and queue
-# bindings. Pure: neither Django nor a broker.
+# Words are separated by dots. ``*`` matches exactly one word, and ``#`` matches zero or more words.
+# Routes, consumers, queue bindings and the relay's ``--topics`` all use these rules. This code
+# depends neither on Django nor on a broker.
 
 _WORD = r"[^.]+"
 # CloudEvents 1.0 allows no control characters in strings; whitespace and wildcards would make a
@@ -21,14 +21,14 @@ _WORD = r"[^.]+"
 _TOPIC = re.compile(r"[^\s.*#\x00-\x1f\x7f-\x9f]+(\.[^\s.*#\x00-\x1f\x7f-\x9f]+)*")
 _NO_WORD = re.compile(r"[\s.*#\x00-\x1f\x7f-\x9f]+")
 
-#: The first word of the topics that calls of Django's own tasks have.
+#: The first word of the topics of Django task messages.
 DJANGO_TASKS = "django-task"
-#: The same for calls of Celery's tasks, and the alias of their publisher.
+#: The first word of the topics of Celery task messages. It is also the alias of their publisher.
 CELERY_TASKS = "celery-task"
 
 
 def form_problem(topic: str) -> str | None:
-    """What is wrong with the text as a topic, if anything; its length is the wire's concern."""
+    """Return why the text is not a valid topic, or None if it is. Its length is not checked."""
     if _TOPIC.fullmatch(topic):
         return None
     return (
@@ -38,7 +38,7 @@ def form_problem(topic: str) -> str | None:
 
 
 def fitting_topic(*names: str) -> str:
-    """The names as one topic, as far as a topic can hold them."""
+    """Join the names into a valid topic, replacing invalid characters and truncating to 255 bytes."""
     words = _NO_WORD.split(".".join(names).encode("utf-8", "replace").decode())
     topic = ".".join(filter(None, words))
     return topic.encode()[:255].decode(errors="ignore").rstrip(".")
@@ -46,14 +46,15 @@ def fitting_topic(*names: str) -> str:
 
 @lru_cache(maxsize=1024)
 def pattern_regex(pattern: str) -> str:
-    """The pattern as an anchored regular expression that Python, PostgreSQL and MySQL read alike.
+    """Convert a topic pattern to an anchored regular expression for Python, PostgreSQL and MySQL.
 
-    Raises ``ValueError`` for an empty pattern, an empty word, or a wildcard inside a word.
+    Raise ``ValueError`` if the pattern is empty, has an empty word, or has a wildcard inside a
+    word.
     """
     words = [
         word
         for previous, word in pairwise(["", *pattern.split(".")])
-        if not word == previous == "#"  # '#.#' says no more than '#'
+        if not word == previous == "#"  # '#.#' is equivalent to '#'.
     ]
     for word in words:
         if not word or (len(word) > 1 and ("*" in word or "#" in word)):
@@ -68,7 +69,7 @@ def pattern_regex(pattern: str) -> str:
             continue
         separator = "" if position == 0 else r"\."
         if position == 1 and words[0] == "#":
-            # A leading '#' that stands for no word takes its dot with it.
+            # If a leading '#' matches zero words, the dot after it must not be required.
             regex, separator = rf"({_WORD}\.)*", ""
         regex += separator + (_WORD if word == "*" else re.escape(word))
     return f"^{regex}$"
@@ -76,12 +77,12 @@ def pattern_regex(pattern: str) -> str:
 
 @lru_cache(maxsize=4096)
 def matches(pattern: str, topic: str) -> bool:
-    """Whether the topic falls under the pattern."""
+    """Return whether the topic matches the pattern."""
     return re.match(pattern_regex(pattern), topic) is not None
 
 
 def overlap(pattern: str, other: str) -> bool:
-    """Whether some topic falls under both patterns."""
+    """Return whether any topic matches both patterns."""
     return _overlap(pattern.split("."), other.split("."))
 
 
@@ -97,9 +98,12 @@ def _overlap(words: Sequence[str], others: Sequence[str]) -> bool:
 
 
 def covers(patterns: Collection[str], other: str) -> bool:
-    """Whether each topic under ``other`` falls under one of the patterns, as far as six words tell."""
+    """Return whether every topic that matches ``other`` also matches one of the ``patterns``.
+
+    A ``#`` in ``other`` is tested with up to six words.
+    """
     for number in range(7):
-        # A word that no pattern has stands for any.
+        # '~' is a word that no pattern contains, so only a wildcard can match it.
         any_words = ".".join("~" * number)
         words = other.replace("*", "~").replace("#", any_words).split(".")
         topic = ".".join(filter(None, words))
@@ -110,9 +114,10 @@ def covers(patterns: Collection[str], other: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class TopicSelection:
-    """A set of topics: the first rule whose pattern matches decides, else ``default``.
+    """A set of topics, defined by a list of ``(pattern, is_selected)`` rules.
 
-    Plain data, so that a database can evaluate the same rules that Python does.
+    The first rule that matches a topic decides whether it is selected. If none matches, ``default``
+    decides. The rules are plain data, so that they can also be translated to SQL.
     """
 
     rules: tuple[tuple[str, bool], ...] = ()
@@ -126,17 +131,17 @@ class TopicSelection:
 
     @property
     def is_everything(self) -> bool:
-        """True when no topic is left out."""
+        """Return whether every topic is selected."""
         return self.default and all(selected for _, selected in self.rules)
 
     @property
     def is_nothing(self) -> bool:
-        """True when no topic is selected."""
+        """Return whether no topic is selected."""
         return not self.default and not any(selected for _, selected in self.rules)
 
     @classmethod
     def only(cls, patterns: Iterable[str]) -> TopicSelection:
-        """The topics that fall under at least one of the patterns."""
+        """Return a selection of the topics that match at least one of the patterns."""
         return cls(tuple((pattern, True) for pattern in patterns), default=False)
 
 
@@ -145,63 +150,64 @@ NO_TOPIC = TopicSelection(default=False)
 
 
 class Ordering(StrEnum):
-    """What holds between messages of one aggregate."""
+    """How strictly the relay keeps the messages of one aggregate in order."""
 
     STRICT = "strict"
-    """At most one of them is in flight; the next follows its confirm."""
+    """A message is sent only after the broker has confirmed the previous one of its aggregate."""
     RELAXED = "relaxed"
-    """Claimed in order and sent without waiting; order can break when one fails."""
+    """Messages are sent in order without waiting for confirmations. A failure can reorder them."""
     NONE = "none"
-    """Nothing is held back."""
+    """Messages never wait for each other."""
 
 
 class OnDead(StrEnum):
-    """What a dead message means to its successors in the aggregate."""
+    """Whether a dead message blocks the later messages of its aggregate."""
 
     PASS = "pass"  # noqa: S105 - a word of ours, no password
     BLOCK = "block"
 
 
 class Kind(StrEnum):
-    """Who takes a row of the outbox: decided where it is written, and stored with the row."""
+    """The kind of an outbox row, which decides who publishes it. It is stored with the row."""
 
     EVENT = "event"
-    """A relay publishes it where its topic's route leads."""
+    """An event that a relay publishes through the publisher of its route."""
     CELERY_TASK = "celery_task"
-    """A relay that has the project's Celery app sends it as Celery would have."""
+    """A Celery task message, which a relay sends through the project's Celery app."""
     DEBEZIUM = "debezium"
-    """An event as well. Debezium reads it off the database's log; no relay has anything to do with it."""
+    """An event that Debezium reads from the database's change log. Relays ignore it."""
 
 
-#: What ``enqueue`` writes.
+#: The kinds of rows that ``enqueue()`` writes.
 EVENT_KINDS = (Kind.EVENT, Kind.DEBEZIUM)
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One line of ``OUTBOX["ROUTES"]``. The first route whose pattern matches is taken."""
+    """One entry of ``OUTBOX["ROUTES"]``. A topic uses the first route whose pattern matches it."""
 
     pattern: str
     publisher: str = "default"
     ordering: Ordering = Ordering.STRICT
     on_dead: OnDead = OnDead.PASS
     kind: Kind = Kind.EVENT
-    """The kind of all rows whose topic matches."""
+    """The kind of the rows whose topic matches this route."""
 
 
 @dataclass(frozen=True)
 class Routes:
-    """All routes in order."""
+    """All configured routes, in the order in which they are matched."""
 
     routes: tuple[Route, ...]
 
     def route_for(self, topic: str) -> Route | None:
-        """The first route that matches, or None."""
+        """Return the first route that matches the topic, or None."""
         return self._found(topic)
 
     @cached_property
     def _found(self) -> Callable[[str], Route | None]:
-        # In a cache for all routes together, each look would hash every one of them.
+        # Each instance has its own cache, because a shared cache would hash all routes on every
+        # lookup.
         return lru_cache(maxsize=4096)(self._first_match)
 
     def _first_match(self, topic: str) -> Route | None:
@@ -209,33 +215,33 @@ class Routes:
 
     @cached_property
     def kinds(self) -> tuple[str, ...]:
-        """The kinds of rows that a relay with these routes takes. It leaves every other kind alone."""
+        """Return the kinds of rows that a relay with these routes claims."""
         kinds = {Kind.EVENT, *(route.kind for route in self.routes)} - {Kind.DEBEZIUM}
         return tuple(sorted(kind.value for kind in kinds))
 
     @property
     def are_relayed(self) -> bool:
-        """Whether a relay has anything to do: Debezium may publish every topic."""
+        """Return whether any route needs a relay. None does if Debezium publishes every topic."""
         return any(route.kind is not Kind.DEBEZIUM for route in self.routes)
 
     def of_kind(self, *kinds: Kind) -> Routes:
-        """Those of these kinds of rows."""
+        """Return only the routes that have one of these kinds."""
         return Routes(tuple(route for route in self.routes if route.kind in kinds))
 
     def topics_by_ordering(self, ordering: Ordering) -> TopicSelection:
-        """The topics that are routed with this ordering."""
+        """Return the topics whose route has this ordering."""
         return self._select([route.ordering is ordering for route in self.routes])
 
     def topics_blocked_by_dead(self) -> TopicSelection:
-        """The topics whose dead messages hold back their successors."""
+        """Return the topics whose dead messages block the later messages of their aggregate."""
         return self._select([route.on_dead is OnDead.BLOCK for route in self.routes])
 
     def topics_of(self, publishers: Sequence[str]) -> TopicSelection:
-        """The topics that go to one of these publishers."""
+        """Return the topics that are routed to one of these publishers."""
         return self._select([route.publisher in publishers for route in self.routes])
 
     def publishers_of(self, topics: TopicSelection) -> set[str]:
-        """The publishers to which topics of the selection may go."""
+        """Return the aliases of the publishers to which the selected topics can be routed."""
         patterns = ["#"] if topics.default else [each for each, chosen in topics.rules if chosen]
         return {
             route.publisher

@@ -1,8 +1,9 @@
-"""Signals: what happened to a message, a lease or a broker, for code that wants to know.
+"""Django signals that report what happened to messages, leases and brokers.
 
-Sent with ``send_robust``: a receiver that raises is logged and disturbs nobody. Inside the producer's
-transaction only ``message_enqueued`` is sent; the relay sends its own after it has settled, and each
-of them is also a log line: one for each change, topic and reason, never one for each row.
+They are sent with ``send_robust()``, so an exception in a receiver is logged and does not affect
+the sender. Only ``message_enqueued`` is sent inside the producer's transaction. The relay sends its
+signals after it has recorded the outcome. It also logs each outcome, with one record for each topic
+and reason rather than one for each message.
 """
 
 from __future__ import annotations
@@ -23,29 +24,33 @@ logger = logging.getLogger("django_outbox.relay")
 #: Sent in the caller's transaction, after the rows are written. Arguments: ``messages`` (list of
 #: OutboxMessage). ``sender`` is OutboxMessage.
 message_enqueued = Signal()
-#: After a settle. Arguments: ``messages`` (list of Message).
+#: Sent after messages are marked as published. Arguments: ``messages`` (list of Message).
 message_published = Signal()
-#: After a settle. Arguments: ``message`` (Message), ``attempts``, ``reason``, ``cause`` (one of a few
-#: words), ``delay`` (timedelta until the next try).
+#: Sent for each message that failed and will be retried. Arguments: ``message`` (Message),
+#: ``attempts``, ``reason``, ``cause`` (a short code), ``delay`` (timedelta until the next attempt).
 message_failed = Signal()
-#: After a settle. Arguments: ``message`` (Message), ``attempts``, ``reason``, ``cause``.
+#: Sent for each message that is marked as dead. Arguments: ``message`` (Message), ``attempts``,
+#: ``reason``, ``cause``.
 message_dead = Signal()
-#: After a settle that found its lease gone. Arguments: ``count``, ``message_ids`` (list of UUID).
+#: Sent when the relay lost its lease before it could record the outcome of messages. Arguments:
+#: ``count``, ``message_ids`` (list of UUID).
 lease_lost = Signal()
-#: Arguments: ``publisher`` (alias), ``reason``.
+#: Sent when a broker stops accepting messages. Arguments: ``publisher`` (alias), ``reason``.
 breaker_opened = Signal()
-#: Arguments: ``publisher`` (alias), ``open_for`` (timedelta).
+#: Sent when a broker accepts messages again. Arguments: ``publisher`` (alias), ``open_for``
+#: (timedelta).
 breaker_closed = Signal()
-#: After a delivery that was not processed. Arguments: ``consumer`` (Consumer), ``message`` (Message),
-#: ``error`` (what the handler raised; its text may hold values), ``failed`` (Failed).
+#: Sent when a consumer fails to process a message. Arguments: ``consumer`` (Consumer), ``message``
+#: (Message), ``error`` (the exception, which may contain personal data), ``failed`` (Failed).
 consumer_failed = Signal()
-#: After the ack of a message that no consumer takes, where the queue's ``WITHOUT_CONSUMER`` is
-#: ``"acknowledge"``. Arguments: ``queue`` (name), ``message`` (Message).
+#: Sent after a message without a matching consumer is acknowledged because the queue's
+#: ``WITHOUT_CONSUMER`` is ``"acknowledge"``. Arguments: ``queue`` (name), ``message`` (Message).
 message_unwanted = Signal()
-#: After a pruning. Arguments: ``deleted`` (dict: number of rows by kind, ``published`` for example).
+#: Sent after each pruning run. Arguments: ``deleted`` (a dict with the number of rows of each kind,
+#: such as ``published``).
 messages_pruned = Signal()
 
-#: How many message ids a log line names.
+#: The maximum number of message ids in one log record.
 _NAMED = 5
 
 
@@ -65,7 +70,7 @@ def notify(signal: Signal, sender: object = None, **arguments: object) -> None:
 
 
 def send_message_published(messages: Sequence[Message]) -> None:
-    """Log and send that these messages are published."""
+    """Log that these messages were published, and send ``message_published``."""
     logger.debug(
         "Published %s.",
         messages_in_words(len(messages)),
@@ -75,7 +80,7 @@ def send_message_published(messages: Sequence[Message]) -> None:
 
 
 def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
-    """Log and send that these attempts failed; the messages are due again later."""
+    """Log the failed attempts, and send ``message_failed`` for each message."""
     for messages, reason, fields in _by_topic_and_reason(failed):
         logger.warning(
             "Publishing failed, %s will be tried again: %s (%s)",
@@ -96,7 +101,7 @@ def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
 
 
 def send_message_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
-    """Log and send that these messages are given up until somebody acts."""
+    """Log that these messages were marked as dead, and send ``message_dead`` for each one."""
     for messages, reason, fields in _by_topic_and_reason(dead):
         logger.error(
             "Gave up on %s: %s (%s). Requeue or discard what is dead.",
@@ -116,7 +121,7 @@ def send_message_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
 
 
 def send_lease_lost(messages: Sequence[Message]) -> None:
-    """Log and send that another relay has taken these rows over, and publishes them as well."""
+    """Log that the relay lost its lease on these messages, and send ``lease_lost``."""
     logger.warning(
         "Lost the lease of %s before the outcome was settled (%s): LEASE is too short for what"
         " publishing takes here, or this process stood still. Expect a second delivery.",
@@ -128,7 +133,7 @@ def send_lease_lost(messages: Sequence[Message]) -> None:
 
 
 def send_breaker_opened(publisher: str, reason: str) -> None:
-    """Log and send that this publisher's broker takes no messages."""
+    """Log that the publisher's broker is down, and send ``breaker_opened``."""
     logger.error(
         "The broker of %r is down: %s. Its messages wait; no attempt is charged.",
         publisher,
@@ -139,7 +144,7 @@ def send_breaker_opened(publisher: str, reason: str) -> None:
 
 
 def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
-    """Log and send that this publisher's broker takes messages again."""
+    """Log that the publisher's broker is back, and send ``breaker_closed``."""
     seconds = open_for.total_seconds()
     logger.warning(
         "The broker of %r is back after %.1f s.",
@@ -151,7 +156,7 @@ def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
 
 
 def send_messages_pruned(deleted: Mapping[str, int]) -> None:
-    """Log and send how many rows of each kind were older than their retention and are deleted."""
+    """Log how many rows of each kind were pruned, and send ``messages_pruned``."""
     total = sum(deleted.values())
     if total:
         kinds = ", ".join(f"{name} {count:,}" for name, count in deleted.items() if count)
@@ -166,7 +171,7 @@ def send_messages_pruned(deleted: Mapping[str, int]) -> None:
 def _by_topic_and_reason(
     settlements: Sequence[tuple[Claimed, Retry | Dead]],
 ) -> Iterator[tuple[list[Message], str, dict[str, object]]]:
-    """The messages of each line, why, and the fields of its record."""
+    """Group messages by topic and reason. Yield each group, its reason and its log attributes."""
     grouped: dict[tuple[str, str], list[Message]] = {}
     for claimed, settlement in settlements:
         grouped.setdefault((claimed.message.topic, settlement.reason), []).append(claimed.message)

@@ -1,4 +1,7 @@
-"""For the project's ``celery.py``: docs/howto/celery.md, docs/howto/celery-calls.md."""
+"""The Celery integration, for use in a project's ``celery.py``.
+
+See docs/howto/celery.md and docs/howto/celery-calls.md.
+"""
 
 from django_outbox.celery.app import OutboxCelery, send_through_outbox, use_topology_queues
 from django_outbox.celery.keys import cancel_task, send_with_key

@@ -1,4 +1,4 @@
-"""What commands on messages have in common: their filters, a dry run, progress, and errors in a sentence."""
+"""Shared code for management commands: message filters, dry runs, progress and error messages."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from django_outbox.times import moment_or_age
 
 @contextmanager
 def database_errors_in_words() -> Iterator[None]:
-    """Raise ``CommandError`` for database errors that an operator can mend; others keep their traceback.
+    """Convert database errors that an operator can fix into ``CommandError``.
 
-    Also a decorator.
+    Other errors keep their traceback. Use it as a context manager or as a decorator.
     """
     try:
         yield
@@ -47,14 +47,14 @@ def database_errors_in_words() -> Iterator[None]:
         is_away = isinstance(error, OperationalError | InterfaceError)
         if not (is_away or is_denied(error) or is_transient(error)):
             raise
-        # The driver's first line names servers, databases and users. What it says of rows comes below.
+        # Show only the first line of the driver's message, because later lines may quote row data.
         reason = str(error).partition("\n")[0]
         raise CommandError(f"The database does not let the command work now: {reason}") from error
 
 
 @contextmanager
 def outbox_errors_in_words() -> Iterator[None]:
-    """Raise ``CommandError`` with the text of an ``OutboxError``."""
+    """Convert an ``OutboxError`` into a ``CommandError`` with the same message."""
     try:
         yield
     except OutboxError as error:
@@ -63,7 +63,7 @@ def outbox_errors_in_words() -> Iterator[None]:
 
 @contextmanager
 def interruption_in_words() -> Iterator[None]:
-    """Raise ``CommandError`` after Ctrl-C, for a command that commits its work piece by piece."""
+    """Convert Ctrl-C into a ``CommandError``, for commands that commit their work in chunks."""
     try:
         yield
     except KeyboardInterrupt:
@@ -72,13 +72,16 @@ def interruption_in_words() -> Iterator[None]:
         ) from None
 
 
-# The options by which people choose messages.
+# The options that select messages.
 
 _FILTERS = ("topic", "aggregate", "error", "since", "until", "message_ids", "correlation_id")
 
 
 def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
-    """Add the options; ``--status``, of which the first is the default, where there are two of them."""
+    """Add the options that select outbox messages.
+
+    ``--status`` is added only if there are several ``statuses``. The first one is its default.
+    """
     group = parser.add_argument_group(
         "which messages", "Several options narrow the choice together; several values widen it."
     )
@@ -104,9 +107,10 @@ def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
 
 
 def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, moment: str) -> None:
-    """Add the options that choose messages of the outbox and dead letters alike.
+    """Add the filter options that apply to both outbox messages and dead letters.
 
-    ``error`` and ``moment`` say in the help what ``--error``, ``--since`` and ``--until`` are about.
+    ``error`` is the wording for the help text of ``--error``, and ``moment`` is the wording for
+    ``--since`` and ``--until``.
     """
     group.add_argument(
         "--topic",
@@ -142,15 +146,16 @@ def add_message_ids(group: ArgumentParser | _ArgumentGroup, text: str) -> None:
 
 
 def not_empty(text: str) -> str:
-    """Text that is not blank. For ``add_argument(type=…)``."""
-    # Mostly a variable of a script that was not set: without the filter everything else would match.
+    """Return a command-line argument unchanged, or raise ``ArgumentTypeError`` if it is blank."""
+    # A blank value usually comes from an unset shell variable. Ignoring the filter would select far
+    # more messages than intended.
     if not text.strip():
         raise ArgumentTypeError("is empty: give a value, or leave it out")
     return text
 
 
 def topic_pattern(text: str) -> str:
-    """A topic pattern, as in routes. For ``add_argument(type=…)``."""
+    """Validate a command-line argument as a topic pattern and return it."""
     try:
         pattern_regex(text.strip())
     except ValueError as error:
@@ -166,7 +171,7 @@ def _aggregate(text: str) -> str:
 
 
 def message_id(text: str) -> UUID:
-    """A UUID, also in quotes or with a comma. For ``add_argument(type=…)``."""
+    """Parse a command-line argument as a UUID, ignoring surrounding quotes and commas."""
     try:
         return UUID(text.strip().strip(",;\"'"))
     except ValueError:
@@ -174,7 +179,10 @@ def message_id(text: str) -> UUID:
 
 
 def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Selection:
-    """The messages that the options choose. Raises ``CommandError`` where they say nothing or too much."""
+    """Return the selection of messages that the command's options describe.
+
+    Raise ``CommandError`` unless the options contain either filters or ``--all``, but not both.
+    """
     given = [name for name in _FILTERS if options.get(name)]
     if options["all"] and given:
         raise CommandError("--all is for every message: leave it out, or leave out the filters.")
@@ -186,7 +194,7 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
     type_, _, id_ = (options["aggregate"] or "").partition(":")
     chosen = options.get("status") or [statuses[0]]
     return replace(
-        # An age counts from the database's now, by which the messages were stamped.
+        # Measure ages with the database's clock, which also set the messages' timestamps.
         shared_selection(options, lambda: read_clock(outbox_alias())),
         statuses=frozenset(Status(status) for status in chosen),
         aggregate_type=type_,
@@ -196,7 +204,10 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
 
 
 def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> Selection:
-    """What the options of ``add_shared_filters`` choose. An age counts back from ``now()``."""
+    """Return the selection for the options of ``add_shared_filters()``.
+
+    An age such as ``2h`` is subtracted from ``now()``.
+    """
     since, until = (
         now() - given if isinstance(given, timedelta) else given
         for given in (options["since"], options["until"])
@@ -212,13 +223,13 @@ def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) ->
 
 # What ``outbox_requeue``, ``outbox_discard`` and ``outbox_replay`` have in common.
 
-#: The exit status where some of the chosen messages were in flight and left alone.
+#: The exit code if some selected messages were skipped because they are being published.
 LEFT_ALONE = 3
-#: The exit status after Ctrl-C, as shells have it.
+#: The exit code after Ctrl-C, following the shell convention.
 INTERRUPTED = 130
-#: Groups of messages that --dry-run lists.
+#: The maximum number of message groups that --dry-run lists.
 _GROUPS = 10
-#: Seconds between two lines of progress where the output is no terminal.
+#: Seconds between two progress lines if the output is not a terminal.
 _PROGRESS = 10.0
 
 
@@ -232,7 +243,7 @@ class MessageGroup(NamedTuple):
 
 
 class ActionCommand(OutboxCommand):
-    """Applies an action to the selected messages in chunks, or previews it."""
+    """The base class of commands that change selected messages in chunks and support --dry-run."""
 
     action: ClassVar[Action]
     done: ClassVar[str]
@@ -274,7 +285,7 @@ class ActionCommand(OutboxCommand):
             )
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
-        """The condition for the selected messages that are changed, or counted by a dry run."""
+        """Return the query condition for the messages that the command changes or a dry run counts."""
         return self.action.takes_from(selection)
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
@@ -284,7 +295,7 @@ class ActionCommand(OutboxCommand):
     def groups(
         self, found: Counter[MessageGroup], options: dict[str, Any]
     ) -> Counter[MessageGroup]:
-        """How many of the found messages would be changed, by group."""
+        """Return the number of messages in each group that the command would change."""
         return found
 
     def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
@@ -319,7 +330,10 @@ class ActionCommand(OutboxCommand):
 
 
 class ProgressLine:
-    """How many messages were looked at so far, on one line of a terminal or now and then elsewhere."""
+    """Reports a command's progress.
+
+    On a terminal it keeps updating one line. Otherwise it writes a new line every ten seconds.
+    """
 
     def __init__(self, stream: OutputWrapper, verbosity: int) -> None:
         self._stream = stream
@@ -357,7 +371,7 @@ class ProgressLine:
 
 
 def _largest(groups: Counter[MessageGroup]) -> Iterator[str]:
-    """The largest groups of one status, topic and error, and how many others there are."""
+    """Yield a line for each of the largest message groups, and one line for all other groups."""
     largest = sorted(groups.items(), key=lambda each: (-each[1], each[0]))
     for (status, topic, error), number in largest[:_GROUPS]:
         yield f"{number:>10,}  {status:<9}  {topic}  {error}".rstrip()

@@ -1,4 +1,4 @@
-"""What long-running commands have in common: log lines on the console, and a port for metrics."""
+"""Shared code for long-running commands: console logging and a port for metrics."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: loggin
 
 
 class ProcessCommand(OutboxCommand):
-    """A command that runs until it is stopped, and starts while its database is down."""
+    """The base class of commands that run until stopped and can start while the database is down."""
 
     def get_check_kwargs(self, options: dict[str, Any]) -> Any:
-        """Without databases: some of Django's own checks of models ask their servers."""
+        """Run the system checks without databases, because some model checks query the server."""
         return {**super().get_check_kwargs(options), "databases": []}
 
 
@@ -57,7 +57,7 @@ def add_metrics_arguments(parser: ArgumentParser) -> None:
 
 @contextmanager
 def metrics_port(options: Mapping[str, Any]) -> Iterator[None]:
-    """Serve the process's metrics while the block lasts, where a port was given."""
+    """Serve the metrics while the ``with`` block runs, if ``--metrics-port`` was given."""
     port, host = options["metrics_port"], options["metrics_host"]
     if port is None:
         yield

@@ -1,4 +1,4 @@
-"""The contract of every publisher, and what publishers have in common. Pure."""
+"""The interface that every publisher implements, and code that publishers share."""
 
 from __future__ import annotations
 
@@ -15,24 +15,27 @@ from django_outbox.messages import Message
 
 __all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
 
-# Receipt: a publisher's verdict on one message. Pure values.
+# Receipts, which report a publisher's result for each message.
 
 
 class Outcome(Enum):
-    """What became of one message that was handed to a publisher."""
+    """The result of passing one message to a publisher."""
 
     CONFIRMED = auto()
-    """The broker has taken responsibility for it."""
+    """The broker has accepted the message and is now responsible for it."""
     REJECTED = auto()
-    """It cannot be delivered as things stand (too large, unroutable): a retry helps only after somebody acts."""
+    """The message cannot be delivered until a problem is fixed, such as a missing queue."""
     FAILED = auto()
-    """This attempt failed (nack, time-out of this message); the next one may succeed."""
+    """This attempt was refused or timed out, but the next attempt may succeed."""
     EXPIRED = auto()
-    """Its time was over before it was sent: it is discarded."""
+    """The message expired before it was sent, so it is discarded."""
     NOT_SENT = auto()
-    """Its turn did not come, or a neighbour's fault took it along: no attempt is charged."""
+    """The message was not sent, or it failed because of another message. No attempt is counted."""
     BROKER_DOWN = auto()
-    """The broker cannot be reached or has blocked its publishers: no attempt is charged, the breaker opens."""
+    """The broker is unreachable or has blocked publishing.
+
+    No attempt is counted, and the publisher's circuit breaker opens.
+    """
     POSTPONED = auto()
     """This message has to wait, for example for a database or a key provider that is down, while other messages
     can be published: it is due again after a delay, and no attempt is counted."""
@@ -40,61 +43,79 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The publisher's verdict on one message. ``reason`` holds no payload value."""
+    """A publisher's result for one message. The ``reason`` must not contain payload values."""
 
     message_id: UUID
     outcome: Outcome
     reason: str = ""
     cause: str = ""
-    """One of a few words for what the broker did, where the outcome does not say it: ``returned``,
-    ``nacked``. For counting; the reason is for people."""
+    """An optional code that is more specific than the outcome, such as ``returned`` or ``nacked``.
+
+    It is used as a metric label, whereas ``reason`` is meant for people.
+    """
     is_unroutable: bool = False
-    """With REJECTED: nothing is wrong with the message, but it has nowhere to go until somebody changes the
-    broker's set-up or the settings (no queue, no exchange, no permission). No attempt is charged."""
+    """Whether a ``REJECTED`` message is valid but has no destination.
+
+    Examples are a missing queue, exchange or permission. No attempt is counted.
+    """
     delay: timedelta | None = None
-    """With POSTPONED: how long to wait. None lets the relay choose."""
+    """How long a ``POSTPONED`` message should wait. If it is None, the relay chooses the delay."""
 
     @property
     def kind(self) -> str:
-        """The cause, or else the outcome, as a word to count by."""
+        """Return the label for metrics: ``cause`` if it is set, otherwise the outcome's name."""
         return self.cause or self.outcome.name.lower()
 
 
 @runtime_checkable
 class Bounded(Protocol):
-    """A publisher that knows how long it takes at most; the relay holds it against the lease."""
+    """A publisher with a known maximum duration of ``publish()``.
+
+    The relay checks at startup that the lease is long enough for that duration.
+    """
 
     @property
     def longest_publish(self) -> timedelta:
-        """After how long ``publish`` has returned, whatever the broker does."""
+        """Return the longest time that ``publish()`` can take, even if the broker hangs."""
         ...
 
 
 class Publisher(Protocol):
-    """The adapter to one broker.
+    """The interface for sending messages to one broker.
 
-    A class is made with ``(alias, options)`` from ``OUTBOX["PUBLISHERS"]``; it reads no settings and
-    opens no connection before the first publish or probe.
+    A publisher must not read Django's settings itself, and must not connect before the first call
+    of ``publish()`` or ``probe()``.
+
+    :param alias: The publisher's key in ``OUTBOX["PUBLISHERS"]``.
+    :param options: The options of that entry.
     """
 
     supports_concurrent_publish: ClassVar[bool]
-    """Whether ``publish`` may run in several threads at once, none of them the caller's own.
-    False: the relay calls it in its own thread, one round at a time."""
+    """Whether the relay may call ``publish()`` from several worker threads at the same time.
+
+    If it is False, the relay makes one call at a time, in its own thread.
+    """
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None: ...
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send one round and wait until the broker has confirmed or refused each message.
+        """Send messages and wait until the broker has confirmed or refused each of them.
 
-        Returns exactly one receipt for each message, in any order, and CONFIRMED only for what the
-        broker has taken responsibility for. Raises nothing: an outage is a receipt too. It returns
-        within the configured confirm timeout plus the time a connection takes; a publisher that
-        can name that bound is ``Bounded``.
+        This method must not raise exceptions; it reports an outage in the receipts. It must return
+        within the confirm timeout plus the time needed to connect. A publisher that knows this
+        limit should also implement ``Bounded``.
+
+        :param messages: The messages to send.
+        :returns: Exactly one receipt per message, in any order. The outcome may be ``CONFIRMED``
+            only if the broker has taken responsibility for the message.
         """
         ...
 
     def probe(self) -> str:
-        """Ask the broker itself whether it would take messages. Empty: yes; else the reason."""
+        """Ask the broker whether it can accept messages.
+
+        :returns: An empty string if it can, or otherwise the reason why it cannot.
+        """
         ...
 
     def close(self) -> None:
@@ -103,9 +124,12 @@ class Publisher(Protocol):
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """What is wrong with these options, as (problem, hint), for the system checks.
+        """Validate the publisher's options for Django's system checks.
 
-        A problem names its place: ``OUTBOX['PUBLISHERS'][alias]`` and the option.
+        :param alias: The publisher's key in ``OUTBOX["PUBLISHERS"]``.
+        :param options: The options of that entry.
+        :returns: A list of ``(problem, hint)`` pairs. Each problem should name
+            ``OUTBOX['PUBLISHERS'][alias]`` and the invalid option.
         """
         ...
 
@@ -114,7 +138,7 @@ class Publisher(Protocol):
 
 
 class InProcessPublisher:
-    """Publishes in the relay's own thread. There is nothing to connect to, to probe or to close."""
+    """The base class of publishers that need no broker and run in the relay's own thread."""
 
     supports_concurrent_publish: ClassVar[bool] = False
     option_names: ClassVar[tuple[str, ...]] = ()
@@ -123,15 +147,15 @@ class InProcessPublisher:
         self.alias = alias
 
     def probe(self) -> str:
-        """Always takes messages."""
+        """Return an empty string, because this publisher can always accept messages."""
         return ""
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing, because this publisher has no connections."""
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """Options that do not exist, as (problem, hint)."""
+        """Return a ``(problem, hint)`` pair for each unknown option."""
         known = ", ".join(map(repr, cls.option_names)) or "none"
         return [
             (
@@ -143,7 +167,7 @@ class InProcessPublisher:
         ]
 
 
-# The receipts of a publisher that met an error which it does not know.
+# Receipts for a publisher that raised an unexpected exception.
 
 logger = logging.getLogger(__name__)
 
@@ -151,9 +175,10 @@ logger = logging.getLogger(__name__)
 def unexpected_error(
     alias: str, error: BaseException, messages: Sequence[Message]
 ) -> list[Receipt]:
-    """An outage for each of the messages: nobody knows what was sent, so all of it is sent again.
+    """Log the traceback and return a ``BROKER_DOWN`` receipt for each message.
 
-    Logs the traceback. The receipts name only the class, because the error's text may contain values.
+    It is unknown which messages were sent, so all of them will be sent again. The receipts name
+    only the exception's class, because its message may contain personal data.
     """
     reason = f"the publisher raised {type(error).__name__}"
     logger.error(

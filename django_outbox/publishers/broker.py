@@ -1,6 +1,7 @@
-"""The contract of a broker with queues: what commands, checks and the admin ask of it beside publishing.
+"""The interface for managing a broker's queues, used by commands, system checks and the admin.
 
-A publisher names its implementation as ``outbox_broker``; registry.py finds those of the settings.
+A publisher class gives the import path of its implementation in the ``outbox_broker`` attribute.
+registry.py uses that attribute to find the configured brokers.
 """
 
 from __future__ import annotations
@@ -24,31 +25,39 @@ if TYPE_CHECKING:
 
 
 class Broker(Protocol):
-    """One broker of the settings. Any member raises ``ImproperlyConfiguredOutbox`` where these are wrong."""
+    """One configured broker.
+
+    Any method or property raises ``ImproperlyConfiguredOutbox`` if the broker's settings are
+    invalid.
+    """
 
     conflict_hint: ClassVar[str]
-    """What to do about an item that exists with other properties."""
+    """Advice to show if a queue, exchange or topic exists with different properties."""
     alias: str
-    """Of its publisher; empty for the broker of ``OUTBOX["TOPOLOGY"]``."""
+    """The alias of the broker's publisher. It is empty for the broker of ``OUTBOX["TOPOLOGY"]``."""
 
     @property
     def is_configured(self) -> bool:
-        """Whether the settings say how to connect."""
+        """Return whether the settings contain connection details for this broker."""
 
     @property
     def address(self) -> str:
-        """Hosts and ports, for error messages."""
+        """Return the broker's hosts and ports, for use in error messages."""
 
     def queues(self) -> Sequence[ConsumedQueue]:
-        """The queues that the settings name."""
+        """Return the queues that are configured for this broker."""
 
     def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
-        """Create what is missing and compare what exists. Raises ``BrokerUnavailable``."""
+        """Create missing items in the broker, and compare existing ones with the settings.
+
+        Raise ``BrokerUnavailable`` if the broker cannot be reached.
+        """
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """Which queues get which topics. ``published``: topic -> alias of its publisher.
+        """Return which queues receive which topics.
 
-        Connects only with ``ask_broker``, and may then raise ``BrokerUnavailable``.
+        ``published`` maps each topic to the alias of its publisher. The method connects to the
+        broker only if ``ask_broker`` is true, and may then raise ``BrokerUnavailable``.
         """
 
     def receiver(
@@ -58,16 +67,22 @@ class Broker(Protocol):
         prefetch: int,
         on_turn: Callable[[], object],
     ) -> Receiver[Any]:
-        """The receiver of these queues, for the named consumers or for all. Raises ``UnknownConsumer``."""
+        """Return a receiver for these queues that calls the named consumers, or all consumers.
+
+        Raise ``UnknownConsumer`` if a name is not registered.
+        """
 
     def dead_letters(self) -> DeadLetterStore:
-        """The store of its dead letters."""
+        """Return the store that holds this broker's dead letters."""
 
     def destination(self, consumer: str, queue: str) -> AbstractContextManager[Destination]:
-        """Where this consumer alone is reached, or the queue if one is given. Raises ``NoQueueOfConsumer``."""
+        """Return a destination that reaches only this consumer, or ``queue`` if it is given.
+
+        Raise ``NoQueueOfConsumer`` if the consumer's queue cannot be determined.
+        """
 
     def connector_target(self, routes: Routes) -> ConnectorTarget:
-        """What Debezium needs to publish these routes as the publisher would."""
+        """Return the settings that Debezium needs to publish these routes like the publisher does."""
 
     def connector_findings(self, routes: Routes) -> Sequence[Requirement]:
         """Ask the broker whether Debezium can publish these routes to it. Raises ``BrokerUnavailable``."""
@@ -76,48 +91,49 @@ class Broker(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Bindings:
-    """Which queues of one broker get which topics."""
+    """Describes which queues of one broker receive which topics."""
 
     where: str
-    """The place of its ``QUEUES`` in the settings."""
+    """The location of the broker's ``QUEUES`` option in the settings, for error messages."""
     unroutable: Mapping[str, str]
-    """Published topic -> why it reaches no queue."""
+    """Maps each published topic that reaches no queue to the reason why."""
     queues: Sequence[ConsumedQueue]
-    """With the patterns that they are bound to; those of other services too, where known."""
+    """The queues with their binding patterns, including other services' queues if they are known.
+    """
     need_consumers: Sequence[ConsumedQueue] = ()
-    """The queues among them for whose every topic this project should have a consumer."""
+    """The queues for which this project should have a consumer for every bound topic."""
     is_read_by_tasks: bool = False
-    """Whether task workers read the queues: the registry of consumers does not know their tasks."""
+    """Whether task workers read the queues. Their tasks are not in the consumer registry."""
     caveat: str = ""
-    """What could not be found out."""
+    """A note that says which information could not be obtained."""
 
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """How to publish to one consumer alone."""
+    """A way to publish messages to a single consumer."""
 
     publish: Callable[[Sequence[Message]], list[Receipt]]
     takes: Callable[[str], bool]
-    """Whether the consumer takes messages of a topic."""
+    """A function that returns whether the consumer handles a given topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectorTarget:
-    """Where the routes have Debezium publish to, and what Debezium Server is told of it."""
+    """The broker that Debezium publishes to, and the connector settings for that broker."""
 
     prefix: str
     """The prefix of the CloudEvents headers."""
     topics: Mapping[str, str]
-    """Topic pattern -> Kafka topic; empty: the topic itself is the routing key."""
+    """Maps topic patterns to Kafka topics. If it is empty, a message's topic is its routing key."""
     sink: Mapping[str, str]
     headers: Mapping[str, str] = field(default_factory=dict)
-    """Constant headers that every message needs beside the CloudEvents attributes."""
+    """Constant headers that every message needs in addition to the CloudEvents attributes."""
     producer: Mapping[str, str] = field(default_factory=dict)
     """Properties that Kafka's Java producer needs, in Kafka Connect and in Debezium Server."""
 
     @property
     def is_kafka(self) -> bool:
-        """Whether Kafka Connect, which writes to nothing else, can run the connector."""
+        """Return whether the target is Kafka, the only broker that Kafka Connect can write to."""
         return bool(self.topics)
 
 
@@ -127,40 +143,40 @@ Item = TypeVar("Item", covariant=True)
 
 
 class State(Enum):
-    """What was found out about one item, or done about it."""
+    """The result of declaring one exchange, queue, binding or Kafka topic."""
 
     EXISTS = auto()
-    """It is there as asked for."""
+    """The item already exists and matches the settings."""
     CREATED = auto()
-    """It was not there and is now."""
+    """The item was missing and has been created."""
     MISSING = auto()
-    """It is not there; only with ``dry_run``, which creates nothing."""
+    """The item is missing, and was not created because this is a dry run."""
     BOUND = auto()
-    """The binding is there now; AMQP does not tell whether it was before."""
+    """The binding now exists. AMQP does not report whether it existed before."""
     UNKNOWN = auto()
-    """A binding, with ``dry_run``: AMQP has no way to ask for one."""
+    """A dry run cannot tell whether the binding exists, because AMQP cannot query bindings."""
     CONFLICT = auto()
-    """It is there with other properties. It was left as it is."""
+    """The item exists with different properties and was not changed."""
     REFUSED = auto()
-    """The broker does not let it be made."""
+    """The broker refused to create the item."""
     KEPT = auto()
-    """It works as an earlier version made it, and cannot be changed while it is in use."""
+    """An earlier version created the item. It still works and cannot be changed while in use."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding(Generic[Item]):
-    """One item and what became of it."""
+    """An exchange, queue, binding or Kafka topic, and the result of declaring it."""
 
     item: Item
-    """Its ``str`` is its kind and its name, in two columns."""
+    """The declared item. ``str(item)`` gives its kind and its name in two columns."""
     state: State
     reason: str = ""
 
     @property
     def is_bad(self) -> bool:
-        """Whether somebody has to act."""
+        """Return whether the result is a problem that an operator must fix."""
         return self.state in {State.CONFLICT, State.REFUSED}
 
 
 class BrokerUnavailable(OutboxError):
-    """No connection to the broker could be made, or it was lost. What was declared before stays."""
+    """The connection to the broker failed or was lost. Items that were already declared remain."""

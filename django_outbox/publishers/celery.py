@@ -1,4 +1,4 @@
-"""The address of the Celery publisher in settings."""
+"""The import path of the Celery publisher, for use in ``OUTBOX["PUBLISHERS"]``."""
 
 from django_outbox.celery.publisher import CeleryPublisher
 

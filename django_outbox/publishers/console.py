@@ -1,4 +1,4 @@
-"""Print what is published, like Django's e-mail backend of that name: for development."""
+"""A publisher for development that prints messages, like Django's console email backend."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 class ConsolePublisher(InProcessPublisher):
     """Writes each message to standard output and confirms it.
 
-    Shown as stored: sealed members stay sealed, everything else is readable. The option ``STREAM``
-    takes another text stream.
+    The payload is printed as it is stored: encrypted fields stay encrypted, and all other fields
+    are in plaintext. Set the ``STREAM`` option to write to another text stream.
     """
 
     option_names = ("STREAM",)
@@ -24,16 +24,16 @@ class ConsolePublisher(InProcessPublisher):
         self._given: TextIO | None = options.get("STREAM")
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """One block a message. A stream that cannot be written to is a broker that is down."""
+        """Print each message. If the stream is not writable, report the broker as down."""
         return [self._receipt(message) for message in messages]
 
     def probe(self) -> str:
-        """Empty unless the stream has been closed."""
+        """Return an error text if the stream is closed, or otherwise an empty string."""
         return "the stream is closed" if self._stream.closed else ""
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """``STREAM`` is the only option, and must be writable."""
+        """Check that ``STREAM`` is writable and that no other option is set."""
         problems = super().check(alias, options)
         if not hasattr(options.get("STREAM", sys.stdout), "write"):
             problems.append(
@@ -62,7 +62,7 @@ def _write(stream: TextIO, block: str) -> None:
     try:
         stream.write(block)
     except UnicodeEncodeError:
-        # A terminal without UTF-8 is no outage: show what it can show.
+        # A terminal without UTF-8 support is not an outage, so escape the other characters.
         stream.write(block.encode("ascii", "backslashreplace").decode("ascii"))
     stream.flush()
 

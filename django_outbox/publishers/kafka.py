@@ -1,4 +1,4 @@
-"""The address of the Kafka publisher in settings."""
+"""The import path of the Kafka publisher, for use in ``OUTBOX["PUBLISHERS"]``."""
 
 from django_outbox.kafka.publisher import KafkaPublisher
 

@@ -1,7 +1,7 @@
-"""Hand messages to the consumers of this process: the default where no broker is configured.
+"""A publisher that calls consumers in the relay's process. It is the default without a broker.
 
-The only publisher that knows consumers. Each consumer takes a message once, however often it is
-published: its inbox remembers.
+It is the only publisher that depends on the consumer code. The inbox ensures that each consumer
+handles a message once, even if the message is published several times.
 """
 
 from __future__ import annotations
@@ -24,20 +24,23 @@ _OPTION = "WITHOUT_CONSUMER"
 _CHOICES = ("reject", "confirm")
 #: An attempt that takes this many seconds to report an outage has waited for a timeout.
 SLOW_OUTAGE = 1.0
-#: After two such attempts in a row, the consumer skips the topic for so many times as long, up to the maximum.
+#: After two such attempts in a row, the consumer is skipped for that topic. The pause is the
+#: attempt's duration times the factor, up to the maximum in seconds.
 _PAUSE_FACTOR, _LONGEST_PAUSE = 5, 300.0
 
 
 class LocalPublisher(InProcessPublisher):
-    """Calls every consumer of the topic and confirms when all of them are done with the message.
+    """Calls every consumer of a message's topic, and confirms the message if all of them succeed.
 
-    In the relay's own thread: handlers use its database connection, and SQLite has one writer.
+    Consumers run in the relay's own thread, because they use its database connection and SQLite
+    allows only one writer.
 
-    A topic that nobody takes is unroutable, as it is for a broker without a queue: the message is retried
-    and then kept as dead, so that a misspelt pattern loses nothing. ``{"WITHOUT_CONSUMER": "confirm"}``
-    lets such messages pass.
+    If no consumer handles the topic, the message is unroutable. It is retried and finally marked as
+    dead, so a misspelt topic pattern does not lose messages. To confirm such messages instead, set
+    the option ``{"WITHOUT_CONSUMER": "confirm"}``.
 
-    If a database or a key provider that a consumer needs is down, only the messages that need it are postponed.
+    If a database or a key provider that a consumer needs is down, only the messages that need it
+    are postponed.
     """
 
     option_names = (_OPTION,)
@@ -45,25 +48,27 @@ class LocalPublisher(InProcessPublisher):
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         super().__init__(alias, options)
         self._slow_outages: dict[tuple[str, str], tuple[Failed, float]] = {}
-        """By consumer and topic: the outage of the last attempt, and until when to skip (monotonic seconds)."""
+        """Maps a consumer and topic to their last outage and the monotonic time until which to
+        skip.
+        """
         self._choice = options.get(_OPTION, "reject")
         if self._choice not in _CHOICES:
             raise ImproperlyConfiguredOutbox(" ".join(_wrong_choice(alias)))
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Call the consumers of each message in turn, one transaction for each of them."""
+        """Call the consumers of each message one after another, each in its own transaction."""
         return [self._receipt(message) for message in messages]
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """The one option, and nothing else."""
+        """Check that ``WITHOUT_CONSUMER`` is valid and that no other option is set."""
         problems = super().check(alias, options)
         if options.get(_OPTION, "reject") not in _CHOICES:
             problems.append(_wrong_choice(alias))
         return problems
 
     def _receipt(self, message: Message) -> Receipt:
-        # No request ends here: a handler's connection that broke would stay broken.
+        # Django replaces broken connections only between requests, and the relay has no requests.
         refresh_all()
         try:
             consumers = consumers_for(message.topic)
@@ -71,7 +76,7 @@ class LocalPublisher(InProcessPublisher):
             return Receipt(message.id, Outcome.REJECTED, str(error), is_unroutable=True)
         if not consumers:
             return self._without_consumers(message)
-        # Every consumer has its turn; those that are done already pass it over the next time.
+        # Call every consumer even if one fails. On a retry, those that succeeded skip the message.
         received = message.identified()
         results = [(consumer.name, self._attempt(consumer, received)) for consumer in consumers]
         failures = [(name, what) for name, what in results if isinstance(what, Failed)]
@@ -90,7 +95,7 @@ class LocalPublisher(InProcessPublisher):
         return Receipt(message.id, worst, reason, cause="outage")
 
     def _attempt(self, consumer: Consumer, message: Message) -> Result:
-        """Call the consumer, unless its timeouts on this topic would keep the relay from all other topics."""
+        """Call the consumer, unless it is being skipped for this topic after repeated timeouts."""
         key, began = (consumer.name, message.topic), monotonic()
         previous = self._slow_outages.get(key)
         if previous is not None and began < previous[1]:
@@ -117,7 +122,7 @@ class LocalPublisher(InProcessPublisher):
         )
 
 
-#: Where consumers fail in different ways, the later one is the receipt.
+#: If consumers fail in different ways, the receipt gets the outcome that is last in this list.
 _PRECEDENCE = [Outcome.REJECTED, Outcome.FAILED, Outcome.POSTPONED]
 
 

@@ -1,4 +1,4 @@
-"""Keep what is published in a list, like Django's e-mail backend of that name: for tests."""
+"""A publisher for tests that keeps messages in a list, like Django's locmem email backend."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from collections.abc import Sequence
 from django_outbox.messages import Message
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 
-#: Everything that this process has published through ``LocMemPublisher``, oldest first. The ``outbox``
-#: fixture and ``OutboxTestMixin`` empty it before each test; ``outbox.clear()`` does it by hand.
+#: The messages that this process has published through ``LocMemPublisher``, oldest first. The
+#: ``outbox`` fixture and ``OutboxTestMixin`` empty the list before each test. You can also call
+#: ``outbox.clear()``.
 outbox: list[Message] = []
 
 
 class LocMemPublisher(InProcessPublisher):
-    """Confirms every message and keeps it in ``locmem.outbox``. Has no options."""
+    """Confirms every message and appends it to ``locmem.outbox``. It has no options."""
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Keep the messages in the order given."""
+        """Append the messages to ``locmem.outbox`` in the given order, and confirm them."""
         outbox.extend(messages)
         return [Receipt(message.id, Outcome.CONFIRMED) for message in messages]

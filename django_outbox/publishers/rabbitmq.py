@@ -1,4 +1,4 @@
-"""The address of the RabbitMQ publisher in settings."""
+"""The import path of the RabbitMQ publisher, for use in ``OUTBOX["PUBLISHERS"]``."""
 
 from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 

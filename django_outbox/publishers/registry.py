@@ -1,6 +1,7 @@
-"""The publishers and brokers of the settings.
+"""Create and look up the publishers and brokers that the settings describe.
 
-A process has one publisher for each alias, made at first use and closed when the settings change.
+A process has one shared publisher for each alias. The publisher is created on first use and closed
+when the settings change.
 """
 
 from __future__ import annotations
@@ -25,7 +26,11 @@ _lock = threading.Lock()
 
 
 def publisher_for(alias: str) -> Publisher:
-    """The publisher of this alias. Raises ``ImproperlyConfiguredOutbox`` where it cannot be made."""
+    """Return the process's shared publisher for an alias.
+
+    :param alias: A key of ``OUTBOX["PUBLISHERS"]``.
+    :raises ImproperlyConfiguredOutbox: If the publisher cannot be created.
+    """
     with _lock:
         if alias not in _publishers:
             _publishers[alias] = make_publisher(alias)
@@ -33,9 +38,10 @@ def publisher_for(alias: str) -> Publisher:
 
 
 def make_publisher(alias: str) -> Publisher:
-    """A publisher of this alias that nobody else uses; it opens no connection before it is used.
+    """Return a new publisher that is not shared. It does not connect until it is used.
 
-    Raises ``ImproperlyConfiguredOutbox`` where it cannot be made.
+    :param alias: A key of ``OUTBOX["PUBLISHERS"]``.
+    :raises ImproperlyConfiguredOutbox: If the publisher cannot be created.
     """
     settings = outbox_settings()
     config = settings.publishers.get(alias)
@@ -53,9 +59,10 @@ def make_publisher(alias: str) -> Publisher:
 def lease_problems(
     settings: OutboxSettings, publishers: Mapping[str, Publisher]
 ) -> list[tuple[str, str]]:
-    """Publishers that may take longer than the lease leaves them, as (problem, hint).
+    """Return a ``(problem, hint)`` pair for each publisher that may be too slow for the lease.
 
-    A round may be begun until half of the lease is spent, so the other half has to be enough for it.
+    The relay can start a call of the publisher until half of the lease has passed, so the call must
+    fit into the other half.
     """
     found = []
     for alias, publisher in publishers.items():
@@ -74,14 +81,14 @@ def lease_problems(
 
 
 def close_publishers() -> None:
-    """Close every publisher of this process; the next use makes new ones."""
+    """Close all shared publishers of this process. They are created again when next needed."""
     with _lock:
         while _publishers:
             _publishers.popitem()[1].close()
 
 
 def publisher_class(backend: str) -> type[Publisher]:
-    """The class behind a BACKEND path. Raises ``ImportError`` where there is none."""
+    """Import and return the class for a ``BACKEND`` path, or raise ``ImportError``."""
     found: type[Publisher] = import_string(backend)
     return found
 
@@ -96,20 +103,22 @@ setting_changed.connect(_reset, dispatch_uid="django_outbox.publishers")
 
 # Brokers.
 
-#: The broker that ``OUTBOX["TOPOLOGY"]`` describes. Any other has its queues among its publisher's options.
+#: The class of the broker that ``OUTBOX["TOPOLOGY"]`` describes. The queues of other brokers are
+#: configured in their publishers' options.
 _TOPOLOGY_BROKER: Final = "django_outbox.rabbitmq.broker.RabbitMQBroker"
 
 
 def all_brokers() -> list[Broker]:
-    """The broker of ``OUTBOX["TOPOLOGY"]``, then one for each publisher that describes its queues itself.
+    """Return the broker of ``OUTBOX["TOPOLOGY"]`` and of each publisher that has its own queues.
 
-    Raises ``ImproperlyConfiguredOutbox``. Loads client libraries, and connects to nothing.
+    This imports client libraries but does not connect. Raise ``ImproperlyConfiguredOutbox`` if the
+    settings are invalid.
     """
     brokers: list[Broker] = [import_string(_TOPOLOGY_BROKER)()]
     for alias in outbox_settings().publishers:
         try:
             path = _broker_class(alias)
-        except ImportError:  # the system checks report it
+        except ImportError:  # The system checks report this error.
             continue
         if path and path != _TOPOLOGY_BROKER:
             brokers.append(import_string(path)(alias))
@@ -117,13 +126,19 @@ def all_brokers() -> list[Broker]:
 
 
 def configured_brokers() -> list[Broker]:
-    """The brokers that can be connected to. Without any the first of all, whose errors name the missing setting."""
+    """Return the brokers that have connection settings.
+
+    If there are none, return the ``TOPOLOGY`` broker, whose errors name the missing setting.
+    """
     brokers = all_brokers()
     return [each for each in brokers if each.is_configured] or brokers[:1]
 
 
 def broker_of(alias: str) -> Broker | None:
-    """The broker of a publisher, if it names one. Raises ``ImproperlyConfiguredOutbox`` and ``ImportError``."""
+    """Return the broker of a publisher, or None if the publisher has no broker class.
+
+    Raise ``ImproperlyConfiguredOutbox`` or ``ImportError`` if the settings are invalid.
+    """
     path = _broker_class(alias)
     return import_string(path)(alias) if path else None
 
@@ -141,11 +156,16 @@ def receiver_for(
     publisher: str = "",
     on_turn: Callable[[], object] = lambda: None,
 ) -> Receiver[Any]:
-    """What receives from these queues, for the named consumers or for all.
+    """Return a receiver that passes messages from queues to consumers. It does not connect yet.
 
-    They are on the broker of the publisher: by default where ``OUTBOX["TOPOLOGY"]`` connects to, else on that
-    of the publisher ``default``. Raises ``ImproperlyConfiguredOutbox``, and ``UnknownConsumer`` for a name
-    without one. Connects to nothing.
+    :param queues: The names of the queues to read.
+    :param consumers: The names of the consumers to call. The default is all consumers.
+    :param prefetch: How many messages to fetch in advance for each queue or partition.
+    :param publisher: The alias of the publisher whose broker has the queues. The default is the
+        broker of ``OUTBOX["TOPOLOGY"]``, or else that of the ``default`` publisher.
+    :param on_turn: A function that is called on each iteration of the receiver's loop.
+    :raises ImproperlyConfiguredOutbox: If the settings are invalid.
+    :raises UnknownConsumer: If a name in ``consumers`` is not registered.
     """
     settings = outbox_settings()
     if publisher and publisher not in settings.publishers:

@@ -1,4 +1,7 @@
-"""One breaker for each publisher: which topics may be claimed, and when to probe a broker that is down."""
+"""The relay's circuit breakers, one for each publisher.
+
+They decide which topics may be claimed, and when to check whether a broker is back.
+"""
 
 from __future__ import annotations
 
@@ -17,31 +20,32 @@ from django_outbox.routing import EVERY_TOPIC, Routes, TopicSelection
 
 logger = logging.getLogger(__name__)
 
-#: The least seconds between two checks of whether a probe has its answer.
+#: The minimum number of seconds between two checks of whether a probe has finished.
 _PROBE_POLL = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A broker that takes no messages."""
+    """Why and since when a broker has not been accepting messages."""
 
     reason: str
     since: datetime
-    """By this process's clock: for people."""
+    """The start of the outage according to this process's clock. It is used only for display."""
 
 
 class Probe:
-    """One call of a publisher's ``probe``, in a thread of its own."""
+    """Runs one call of a publisher's ``probe()`` in a separate thread."""
 
     def __init__(self, alias: str, publisher: Publisher) -> None:
         self.answer: str | None = None
-        """None: not there yet. Empty: the broker takes messages. Otherwise the reason why not."""
+        """None while the probe runs. Then an empty string if the broker is up, or else the error.
+        """
         self._publisher = publisher
         self._thread = threading.Thread(target=self._run, name=f"outbox probe {alias}", daemon=True)
         self._thread.start()
 
     def wait(self, seconds: float | None = None) -> None:
-        """Wait for the answer."""
+        """Wait until the probe has finished, or for at most ``seconds``."""
         self._thread.join(seconds)
 
     def _run(self) -> None:
@@ -52,25 +56,30 @@ class Probe:
 
 
 class Breakers:
-    """The state of every broker that routes lead to. Used by the relay's own thread only."""
+    """Tracks which of the routed brokers are down. Only the relay's own thread may use it."""
 
     def __init__(self, routes: Routes, publishers: Mapping[str, Publisher], cap: timedelta) -> None:
         self.outages: dict[str, Outage] = {}
-        """Why the broker of a publisher is taken to be down: its breaker is open."""
+        """The current outage of each publisher whose circuit breaker is open."""
         self._routes = routes
         self._publishers = publishers
         self._breakers = {alias: Breaker(cap) for alias in publishers}
         self._probes: dict[str, Probe] = {}
 
     def reachable(self, full: Collection[str] = ()) -> TopicSelection:
-        """The topics whose broker is not known to be down, and whose publisher is not full."""
+        """Return the topics whose broker is not known to be down and whose publisher is not
+        ``full``.
+        """
         ready = self._breakers.keys() - self.outages.keys() - set(full)
         if len(ready) == len(self._breakers):
             return EVERY_TOPIC
         return self._routes.topics_of(sorted(ready))
 
     def record(self, alias: str, receipts: Collection[Receipt], began: float) -> None:
-        """Open the breaker where a publish that began then, in monotonic seconds, found the broker down."""
+        """Open the publisher's circuit breaker if a receipt reports that the broker is down.
+
+        ``began`` is the monotonic time at which publishing started.
+        """
         breaker = self._breakers[alias]
         if any(receipt.outcome is Outcome.CONFIRMED for receipt in receipts):
             breaker.worked()
@@ -79,24 +88,25 @@ class Breakers:
             self._open(alias, down.reason, began)
 
     def seconds_to_probe(self) -> float:
-        """Until ``probe`` has something to do; infinite while every broker is up."""
+        """Return the seconds until ``probe()`` should be called, or infinity if all brokers are up."""
         if self._probes:
             return _PROBE_POLL
         due = min((self._breakers[alias].next_probe for alias in self.outages), default=inf)
         return max(due - monotonic(), _PROBE_POLL)
 
     def probe_first(self, topics: TopicSelection) -> None:
-        """Probe the brokers of these topics before there is a message, so that a wrong password shows.
+        """Start probing the brokers of these topics, so that a wrong password is reported at
+        startup.
 
-        ``probe`` takes the answers.
+        A later call of ``probe()`` collects the results.
         """
         for alias in self._routes.publishers_of(topics):
             self._probes[alias] = Probe(alias, self._publishers[alias])
 
     def probe(self, *, wait: bool = False) -> None:
-        """Probe the brokers whose time has come, and close the breakers of those that have answered.
+        """Start the probes that are due, and close the circuit breakers of brokers that are back.
 
-        ``wait`` for the answers where nobody calls again soon.
+        Pass ``wait=True`` to wait for the results if this method will not be called again soon.
         """
         for alias in list(self.outages):
             if alias not in self._probes and self._breakers[alias].probe_is_due(monotonic()):
@@ -114,7 +124,7 @@ class Breakers:
             signals.send_breaker_opened(alias, reason)
 
     def _on_probe_result(self, alias: str, problem: str) -> None:
-        if alias not in self.outages:  # the first probe
+        if alias not in self.outages:  # This is the result of the probe at startup.
             if problem:
                 self._open(alias, problem, monotonic())
             return

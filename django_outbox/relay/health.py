@@ -1,8 +1,8 @@
-"""The health of a relay: its heartbeat in the database, files for probes, and notifications to systemd.
+"""Report a relay's health through a database heartbeat, files for health probes, and systemd.
 
-A relay is alive while its loop runs, also while a broker or the database is away: a restart would bring
-neither back. It is ready while it reaches the database and every broker. A file, a row or a socket that
-cannot be written stops no relay.
+A relay is alive as long as its loop runs, even if a broker or the database is down, because a
+restart would not fix those outages. A relay is ready if it can reach the database and every broker.
+A failure to write a file, row or socket in this module never stops the relay.
 """
 
 from __future__ import annotations
@@ -35,18 +35,20 @@ logger = logging.getLogger(__name__)
 
 #: Seconds between two heartbeats.
 HEARTBEAT_INTERVAL: Final = 10.0
-#: Seconds between two signs of life for files and systemd: a busy relay makes hundreds of turns a second.
+#: The minimum seconds between two updates of the liveness file or systemd's watchdog. A busy relay
+#: runs hundreds of loop iterations per second.
 TOUCH_INTERVAL: Final = 1.0
-#: Seconds between two probes of the brokers of a relay that has nothing to publish.
+#: Seconds between two probes of the brokers while the relay has nothing to publish.
 PROBE_INTERVAL: Final = 10.0
-#: Seconds for which the end of a relay waits for a probe, which should not outlive its publisher.
+#: Seconds that a stopping relay waits for a probe, which should end before its publisher is closed.
 _PROBE_GRACE: Final = 1.0
 
 
 class Heartbeat:
-    """The relay's row in ``RelayProcess``, for people and checks: the relay itself decides nothing by it.
+    """Keeps the relay's row in ``RelayProcess`` up to date.
 
-    Used by the relay's own thread, but for ``beat_in_background``.
+    The row is only for monitoring, and does not affect what the relay does. Except for
+    ``beat_in_background()``, only the relay's own thread may use this class.
     """
 
     def __init__(self, database: Database, name: str, topics: TopicSelection) -> None:
@@ -61,13 +63,13 @@ class Heartbeat:
 
     @property
     def seconds_to_next(self) -> float:
-        """Until the next heartbeat is due."""
+        """Return the seconds until the next heartbeat is due."""
         return max(self._next - monotonic(), 0.0)
 
     def beat(self, totals: Totals, outages: Mapping[str, Outage], *, stopped: bool = False) -> None:
-        """Write the row where it is due, where the outages have changed, or where the relay has stopped.
+        """Update the row if a heartbeat is due, the outages have changed, or the relay has stopped.
 
-        Raises nothing that a database raises, and writes nothing in a transaction of the caller.
+        Database errors are logged and not raised. Nothing is written if a transaction is open.
         """
         if monotonic() < self._next and outages == self._outages and not stopped:
             return
@@ -89,7 +91,7 @@ class Heartbeat:
             },
         }
         if not self._has_begun:
-            # A process that had this name before was another one.
+            # An existing row with this name belongs to an earlier process, so reset the start time.
             row["started_at"] = DatabaseNow()
         processes = RelayProcess.objects.using(self._database.alias)
         try:
@@ -97,7 +99,7 @@ class Heartbeat:
                 processes.create(name=self._name, **row)
             self._has_begun = True
         except DatabaseError as error:
-            # The relay's own work fails of the same, and is logged.
+            # The same problem makes the relay's main work fail, and that failure is logged.
             logger.debug(
                 "No heartbeat: %s",
                 type(error).__name__,
@@ -105,7 +107,7 @@ class Heartbeat:
             )
 
     def beat_in_background(self) -> None:
-        """Say that the relay is alive while a consumer keeps its own thread. For another thread."""
+        """Write a heartbeat from another thread while a consumer blocks the relay's own thread."""
         processes = RelayProcess.objects.using(self._database.alias)
         with suppress(DatabaseError), temporary_connection(self._database.alias):
             processes.filter(name=self._name).update(seen_at=DatabaseNow())
@@ -113,16 +115,16 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """How a relay is, after one turn of its loop."""
+    """The state of a relay after one iteration of its loop."""
 
     database_answers: bool = True
     brokers_down: tuple[str, ...] = ()
-    """Publishers whose breaker is open."""
+    """The aliases of the publishers whose circuit breaker is open."""
     is_stopping: bool = False
 
     @property
     def can_publish(self) -> bool:
-        """Whether nothing that the relay knows of keeps messages back."""
+        """Return whether the database and all brokers are up and the relay is not stopping."""
         return self.database_answers and not self.brokers_down and not self.is_stopping
 
     def __str__(self) -> str:
@@ -136,18 +138,18 @@ class Condition:
         return "At work."
 
 
-#: Called with the condition after each turn of the loop. Raises nothing.
+#: A function that receives the relay's condition after each loop iteration. It must not raise.
 Watcher: TypeAlias = Callable[[Condition], object]
 
 
 class _MarkerFile:
-    """A file whose existence is the message."""
+    """A file that signals a state to other programs by existing."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def touch(self) -> None:
-        """Create the file, or update its time."""
+        """Create the file, or update its modification time."""
         self._try(self._path.touch)
 
     def remove(self) -> None:
@@ -155,7 +157,7 @@ class _MarkerFile:
         self._try(lambda: self._path.unlink(missing_ok=True))
 
     def close(self) -> None:
-        """The relay ends."""
+        """Delete the file when the relay stops."""
         self.remove()
 
     def _try(self, change: Callable[[], object]) -> None:
@@ -171,22 +173,22 @@ class _MarkerFile:
 
 
 class LivenessFile(_MarkerFile):
-    """A file that is touched while the relay's loop runs."""
+    """A file whose modification time is updated for as long as the relay's loop runs."""
 
     _next_touch = 0.0
 
     def __call__(self, condition: Condition | None = None) -> None:
-        """Called after each turn of the loop, whatever the condition."""
+        """Update the file at most once per ``TOUCH_INTERVAL``, whatever the condition is."""
         if monotonic() >= self._next_touch:
             self._next_touch = monotonic() + TOUCH_INTERVAL
             self.touch()
 
 
 class ReadinessFile(_MarkerFile):
-    """A file that exists while the relay reaches its database and its brokers.
+    """A file that exists while the relay can reach its database and its brokers.
 
-    A relay with nothing to publish would not notice that its broker is gone, so the brokers are probed
-    at the start and every few seconds. Those with an open breaker are probed by the relay.
+    An idle relay would not notice that a broker is down, so this class probes the brokers at
+    startup and every few seconds. The relay itself probes brokers whose circuit breaker is open.
     """
 
     def __init__(self, path: Path, publishers: Mapping[str, Publisher]) -> None:
@@ -198,9 +200,10 @@ class ReadinessFile(_MarkerFile):
         self.remove()
 
     def __call__(self, condition: Condition) -> None:
-        """Called after each turn of the loop."""
+        """Create or delete the file to match the relay's condition."""
         if condition.brokers_down:
-            # The breakers close only when the broker has answered.
+            # No probe is needed now, because a circuit breaker closes only after its broker has
+            # answered.
             self._brokers_answer, self._probes = True, []
             self._next_probe = monotonic() + PROBE_INTERVAL
         elif not condition.is_stopping:
@@ -211,7 +214,7 @@ class ReadinessFile(_MarkerFile):
             self.remove()
 
     def close(self) -> None:
-        """The relay ends."""
+        """Delete the file and wait briefly for running probes when the relay stops."""
         self.remove()
         for probe in self._probes:
             probe.wait(_PROBE_GRACE)
@@ -226,13 +229,13 @@ class ReadinessFile(_MarkerFile):
 
 
 class ServiceManager:
-    """Notifies systemd for units of ``Type=notify``: ready, what the relay waits for, alive, stopping.
+    """Reports the relay's status to systemd, for units with ``Type=notify``.
 
-    The protocol of sd_notify(3): a datagram of ``NAME=value`` lines to the socket in ``NOTIFY_SOCKET``.
+    It follows sd_notify(3) and sends datagrams of ``NAME=value`` lines to ``NOTIFY_SOCKET``.
     """
 
     def __init__(self, address: str, *, has_watchdog: bool) -> None:
-        # '@' stands for the NUL byte that an abstract address begins with.
+        # A leading '@' represents the NUL byte at the start of an abstract socket address.
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._has_watchdog = has_watchdog
         self._last_sent: Condition | None = None
@@ -242,9 +245,10 @@ class ServiceManager:
     def from_environment(
         cls, environment: Mapping[str, str], longest_turn: timedelta
     ) -> ServiceManager | None:
-        """The manager that started this process, if one wants to be told.
+        """Return a ``ServiceManager`` if systemd expects notifications, or otherwise None.
 
-        Warns where its watchdog would end a relay that is only waiting: a turn may take ``longest_turn``.
+        Log a warning if the watchdog timeout is not longer than ``longest_turn``, the longest
+        duration of one loop iteration, because systemd could then kill a healthy relay.
         """
         address = environment.get("NOTIFY_SOCKET", "")
         if not address.startswith(("/", "@")):
@@ -261,7 +265,7 @@ class ServiceManager:
         return cls(address, has_watchdog=watchdog > 0)
 
     def __call__(self, condition: Condition) -> None:
-        """Called after each turn of the loop: sends what has changed, and feeds the watchdog."""
+        """Send any change in the relay's condition to systemd, and reset the watchdog timer."""
         lines = ["READY=1"] if self._last_sent is None else []
         if condition != self._last_sent:
             if condition.is_stopping:
@@ -288,7 +292,7 @@ class ServiceManager:
 
 
 def _watchdog_seconds(environment: Mapping[str, str]) -> float:
-    """After how long the manager ends a silent process; 0: never, or it watches another one."""
+    """Return systemd's watchdog timeout in seconds, or 0 if no watchdog applies to this process."""
     microseconds = environment.get("WATCHDOG_USEC", "")
     is_ours = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
     is_number = microseconds.isascii() and microseconds.isdigit()

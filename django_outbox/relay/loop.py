@@ -1,8 +1,9 @@
-"""The relay: claim, publish, settle, and again.
+"""The relay's main loop, which claims, publishes and settles messages.
 
-``run_once`` does it with one batch. ``drain`` and ``run`` share one loop, in which several batches are in
-flight, so that claiming and settling overlap with waiting for confirms: ``drain`` ends where nothing is due,
-``run`` sleeps there. The relay knows neither Django's commands nor any broker.
+``run_once()`` processes one batch. ``drain()`` and ``run()`` share a loop that keeps several
+batches in flight, so that database work overlaps with waiting for the broker. When nothing is due,
+``drain()`` returns and ``run()`` sleeps. This module depends neither on management commands nor on
+a specific broker.
 """
 
 from __future__ import annotations
@@ -48,16 +49,16 @@ from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
 
 logger = logging.getLogger(__name__)
 
-#: Seconds for which the loop waits for a batch in flight before it looks at the stop and the table again.
+#: Seconds that the loop waits for receipts before it checks for a stop request and new rows.
 _RECEIPTS_WAIT = 0.2
-#: While ordering blocks everything that is left, only every 16th chance to claim is taken.
+#: While ordering blocks all remaining rows, the relay claims only once in this many opportunities.
 BLOCKED_CLAIM_INTERVAL = 16
-#: Seconds between two progress lines, which come only where something happened.
+#: Seconds between two progress records in the log. No record is written if nothing happened.
 _PROGRESS_INTERVAL = 30.0
 
 
 def limits_of(settings: OutboxSettings, topics: TopicSelection) -> Limits:
-    """What one claim may take while every broker answers."""
+    """Return the limits for one claim, assuming that all brokers are up."""
     return Limits(
         rows=settings.batch_size,
         bytes=settings.batch_bytes,
@@ -70,7 +71,10 @@ def limits_of(settings: OutboxSettings, topics: TopicSelection) -> Limits:
 
 
 class Relay:
-    """One relay: any number of them work side by side, each in its own process or thread."""
+    """Publishes the messages in the outbox.
+
+    Any number of relays can run at the same time, each in its own process or thread.
+    """
 
     def __init__(
         self,
@@ -82,11 +86,17 @@ class Relay:
         by_priority: bool = False,
         watcher: Watcher = lambda condition: None,
     ) -> None:
-        """``by_priority``: take what has the highest priority, and not what has been due longest.
-        ``watcher`` is called with the relay's condition after every turn of the loop.
+        """Create a relay and its publishers.
 
-        Raises ``ImproperlyConfiguredOutbox`` where a publisher cannot be made, or may take longer than
-        the lease allows.
+        :param database: The database to read. The default is the outbox's database.
+        :param settings: The parsed settings. The default is the ``OUTBOX`` setting.
+        :param publisher_for: A function that returns the publisher for an alias.
+        :param topics: The topics to publish. The default is all topics.
+        :param by_priority: Whether to claim tasks by priority instead of by the time they became
+            due.
+        :param watcher: A function that receives the relay's condition after each loop iteration.
+        :raises ImproperlyConfiguredOutbox: If a publisher cannot be created, or may take longer
+            than the lease allows.
         """
         self.settings = settings or outbox_settings()
         self.database = database or database_for(outbox_alias())
@@ -105,26 +115,29 @@ class Relay:
         self._watcher = watcher
         self._may_find_more = True
         self._blocked_at = inf
-        """Number of batches in flight at which ordering blocked everything that was left."""
+        """How many batches were in flight when a claim found all remaining rows blocked."""
         self._blocked_claims = 0
-        """Chances to claim since then."""
+        """The number of opportunities to claim since a claim found all remaining rows blocked."""
         self._unroutable_policy = UnroutablePolicy(
             self.settings.unroutable_timeout, self.settings.breaker_cap
         )
         self._unroutable = UnroutableMessages(self.database, self.settings.retry.cap)
         self._postponed: Postponements | None = None
-        """Only during ``drain``."""
+        """Tracks postponed messages during ``drain()``. It is None at other times."""
         self._database_failures = 0
         self._logged = Totals()
         self._progress_at = monotonic() + _PROGRESS_INTERVAL
 
     @property
     def is_any_broker_down(self) -> bool:
-        """Whether messages were left because their broker does not answer."""
+        """Return whether the circuit breaker of any publisher is open."""
         return bool(self._breakers.outages)
 
     def run_once(self) -> Totals:
-        """Claim, publish and settle one batch. Returns what became of it."""
+        """Claim, publish and settle one batch.
+
+        :returns: The number of messages for each outcome.
+        """
         before = replace(self.totals)
         with self._batches_in_flight(None):
             self._breakers.probe(wait=True)
@@ -133,9 +146,15 @@ class Relay:
 
     @counting_repeats()
     def drain(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
-        """Work until nothing is due, no broker answers, or time is up; then settle what is in flight.
+        """Publish messages until none are due or no broker is reachable, and then return.
 
-        Raises what the database raises. Works inside the transaction of a test case, too.
+        Batches that are in flight are settled first. You can call this method inside the
+        transaction of a ``TestCase``.
+
+        :param max_seconds: Stop claiming after this many seconds. The default is no limit.
+        :param stop: An object through which another thread or a signal can request a stop.
+        :returns: The number of messages for each outcome.
+        :raises DatabaseError: If a database query fails.
         """
         before = replace(self.totals)
         self._breakers.probe(wait=True)
@@ -149,9 +168,13 @@ class Relay:
 
     @counting_repeats()
     def run(self, stop: Stop) -> None:
-        """Work until the stop; then wait for what is in flight, settle it, and release the rest.
+        """Publish messages until a stop is requested.
 
-        Survives the loss of the database and of brokers. Raises only what waiting cannot mend.
+        The relay waits out database and broker outages. When it stops, it waits for the batches in
+        flight, settles them, and releases the messages that were not sent.
+
+        :param stop: The object through which another thread or a signal requests the stop.
+        :raises DatabaseError: If a database error occurs that waiting cannot fix.
         """
         self.database.notice_lost_server()
         with closing(wakeup_for(self.database, self.settings)) as wakeup:
@@ -170,9 +193,14 @@ class Relay:
         *,
         is_daemon: bool = False,
     ) -> None:
-        """Repeat the turn until it returns False, the stop, or the end; then settle what is in flight."""
+        """Call ``turn`` until it returns False, a stop is requested, or the time ``ends`` is
+        reached.
+
+        Then settle the batches that are in flight.
+        """
         with self._batches_in_flight(stop):
-            # A drain ends where a claim finds nothing, so each of its claims reads all rows.
+            # drain() ends when a claim finds nothing, so its claims must always scan from the first
+            # row.
             self._moves_cursor = (
                 is_daemon and self.database.supports_due_since and not self._limits.by_priority
             )
@@ -189,24 +217,25 @@ class Relay:
         self._heartbeat.beat(self.totals, self._breakers.outages, stopped=True)
 
     def _turn(self) -> bool:
-        """Claim a batch and settle one. False: nothing is due, and nothing in flight."""
+        """Claim one batch and settle one batch. Return False if nothing is due or in flight."""
         self._may_find_more |= self._unroutable.make_due()
-        # One settle between two claims: receipts of several batches come back at once, and meanwhile the
-        # broker may have nothing to do.
+        # Settle only one batch between two claims. Receipts of several batches often arrive
+        # together, and the broker would be idle while all of them are settled.
         has_claimed = self._is_claim_worthwhile() and self._claim()
         has_worked = has_claimed or len(self._in_flight) > 0
         if has_worked:
             has_settled = self._settle_next(0 if has_claimed else _RECEIPTS_WAIT)
             self._may_find_more |= has_settled or not has_claimed
             if not has_claimed and not has_settled:
-                # A slow broker keeps its batches in flight: messages for another one may have come.
+                # While a slow broker keeps its batches in flight, messages for another broker may
+                # arrive.
                 self._blocked_at = inf
         self._heartbeat.beat(self.totals, self._breakers.outages)
         self._report_condition()
         return has_worked
 
     def _turn_or_sleep(self, stop: Stop, wakeup: Wakeup) -> bool:
-        """One turn of the daemon: sleeps while nothing is due, and waits out a database outage."""
+        """Run one loop iteration. Sleep if nothing is due, and wait if the database is down."""
         try:
             self._breakers.probe()
             if self._turn():
@@ -218,7 +247,8 @@ class Relay:
                 raise
             self._wait_for_database(error)
             return True
-        # While no broker is reachable, the turn has not asked the database.
+        # If no broker is reachable, this iteration did not query the database, so it may still be
+        # down.
         if self._database_failures and not self._limits_now().reachable.is_nothing:
             logger.warning(
                 "The database is back.",
@@ -230,10 +260,10 @@ class Relay:
         return True
 
     def _is_claim_worthwhile(self) -> bool:
-        """Whether a claim may find something.
+        """Return whether a claim is likely to find rows.
 
-        Where one found nothing although batches were in flight, ordering blocks the rest of the table,
-        which the next claim would read in vain.
+        If a claim found nothing while batches were in flight, those batches block the remaining
+        rows, and another claim would scan the same rows without success.
         """
         if not self._may_find_more:
             return False
@@ -243,7 +273,7 @@ class Relay:
         return self._blocked_claims % BLOCKED_CLAIM_INTERVAL == 0
 
     def _claim(self) -> bool:
-        """Claim a batch and hand it to its publishers. False: nothing was due."""
+        """Claim a batch and pass it to its publishers. Return False if nothing was due."""
         began = monotonic()
         limits = self._limits_now(self._in_flight.full_publishers)
         if limits.reachable.is_nothing:
@@ -266,7 +296,7 @@ class Relay:
             self._may_find_more = True
             return True
         self._publish(batch, is_full=is_full)
-        # After a batch that was not full, the next claim waits for news.
+        # If the batch was not full, do not claim again until something has changed.
         size = sum(each.size for each in batch.claimed)
         self._may_find_more = is_full or 2 * size >= limits.bytes
         return True
@@ -289,7 +319,8 @@ class Relay:
         for each in batch.claimed:
             is_tried = each.is_suspect and not is_exhausted(each.charged, self.settings.retry)
             (suspects if is_tried else others).append(each)
-        # A row that has killed a relay on its own has more attempts, and so does not delay the rest again.
+        # A row that has crashed a relay by itself has more attempts. Publish it last, so that it
+        # does not delay the others again.
         suspects.sort(key=attrgetter("attempts"))
         with self._in_flight.holding(replace(batch, claimed=tuple(suspects))) as held:
             self._publish(replace(batch, claimed=tuple(others)))
@@ -314,13 +345,14 @@ class Relay:
             self._report_condition()
 
     def _move_cursor(self, batch: Batch | None, began: float) -> None:
-        """After a slow claim, have the next ones begin where it ended."""
+        """After a slow claim, make the next claims start where it ended."""
         now = monotonic()
         if not self._moves_cursor or not self._cursor.record_claim(len(batch or ()), began, now):
             return
         if self._in_flight.full_publishers:
-            return  # their rows were left out, and are wanted in a moment
-        if batch is not None:  # no query that could fail stands between a claim and its publish
+            return  # The claim skipped those publishers' rows, and they will be needed soon.
+        # Run no query between a claim and its publishing, because the query could fail.
+        if batch is not None:
             reached = max(filter(None, (each.message.created_at for each in batch.claimed)))
         else:
             reached = read_clock(self.database.alias) - timedelta(seconds=now - began)
@@ -338,7 +370,10 @@ class Relay:
 
     @contextmanager
     def _batches_in_flight(self, stop: Stop | None) -> Iterator[None]:
-        """Settle at the end of the block what is in flight; a stop waits no longer than it may."""
+        """Track batches in flight during the ``with`` block, and settle them when it ends.
+
+        After a stop request, wait for their receipts for at most ``SHUTDOWN_TIMEOUT``.
+        """
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
         self._may_find_more = True
@@ -357,7 +392,7 @@ class Relay:
                 self._settle(each)
 
     def _settle_next(self, wait: float) -> bool:
-        """Settle the next batch that has its receipts; waits so many seconds for one. False: none came."""
+        """Wait up to ``wait`` seconds for a finished batch and settle it. Return whether one came."""
         finished = self._in_flight.next_finished(wait)
         if finished is not None:
             self._settle(finished)
@@ -385,7 +420,7 @@ class Relay:
             self._postponed.record(part.receipts)
 
     def _sleep(self, stop: Stop, wakeup: Wakeup) -> None:
-        """Sleep until a message may be due, a broker is to be probed, or a heartbeat is."""
+        """Sleep until a message may be due, or until the next broker probe or heartbeat."""
         self.database.refresh_connection()
         at_most = min(
             self._breakers.seconds_to_probe(), max(self._heartbeat.seconds_to_next, _RECEIPTS_WAIT)
@@ -412,7 +447,7 @@ class Relay:
         self._pause(retry_delay(self._database_failures, DATABASE_BACKOFF).total_seconds())
 
     def _pause(self, seconds: float) -> bool:
-        """Sleep while the database is away. False: the relay stops and may wait no longer."""
+        """Sleep during a database outage. Return False if the shutdown timeout has passed."""
         if self._stop is None or self._stop.is_set:
             sleep(seconds)
         else:
@@ -425,7 +460,7 @@ class Relay:
 
     @property
     def _stop_deadline(self) -> float:
-        """Until when a stop waits for what is in flight; infinite while nobody asked for one."""
+        """Return the monotonic time at which shutdown stops waiting, or infinity if not stopping."""
         asked_at = inf if self._stop is None else self._stop.asked_at
         return asked_at + self.settings.shutdown_timeout.total_seconds()
 

@@ -1,7 +1,7 @@
-"""Publish right after the commit, in the process that has written: for development, with no relay running.
+"""Publish messages right after their commit, so that no relay is needed during development.
 
-``OUTBOX["PUBLISH_ON_COMMIT"]`` switches it on, and only where ``DEBUG`` is on: never in tests, which Django
-runs without it, nor in production. A relay may run beside it.
+``OUTBOX["PUBLISH_ON_COMMIT"]`` turns this on. It works only if ``DEBUG`` is true, so it has no
+effect in tests or in production. It is safe to run a relay at the same time.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from django_outbox.signals import message_enqueued
 
 
 def publish_on_commit() -> None:
-    """Listen to ``message_enqueued``. Called once the apps are ready, where ``DEBUG`` is on."""
+    """Connect the receiver for ``message_enqueued``. It is called at startup if ``DEBUG`` is true."""
     message_enqueued.connect(_on_enqueued, dispatch_uid=__name__)
 
 
 def _on_enqueued(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
-    # What Debezium publishes is no relay's.
+    # Skip messages that Debezium publishes, which are never pending.
     first = next((each for each in messages if each.status == Status.PENDING), None)
     if first is not None and settings.DEBUG and outbox_settings().publish_on_commit:
         alias = first._state.db or ""
-        # Robust: the business change is committed, whatever becomes of its events.
+        # robust=True, because the transaction has committed even if publishing its events fails.
         ids = (first.pk, messages[-1].pk)
         transaction.on_commit(partial(_publish, alias, ids), using=alias, robust=True)
 
@@ -45,7 +45,7 @@ _thread = _Thread()
 
 def _publish(alias: str, ids: tuple[int, int]) -> None:
     """Publish what is due, unless the messages in this range of ids are already sent or cancelled."""
-    # What a consumer enqueues meanwhile is taken by the relay that has called it.
+    # If a consumer enqueues a message during publishing, the running relay will publish it too.
     if _thread.is_publishing:
         return
     if not OutboxMessage.objects.using(alias).pending().filter(pk__range=ids, attempts=0).exists():

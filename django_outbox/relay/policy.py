@@ -1,4 +1,7 @@
-"""What a relay decides without I/O: when to probe, where and how much to claim, what a receipt means. Pure."""
+"""The relay's decision logic, without I/O.
+
+It decides when to probe a broker, which rows to claim, and how to settle each receipt.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,11 @@ from django_outbox.routing import Ordering
 if TYPE_CHECKING:
     from django_outbox.policies import RetryPolicy, UnroutablePolicy
 
-# A breaker for one broker: closed while it answers, open while it does not. Pure: the clock is an argument.
+# The circuit breaker. It is closed while the broker is up and open while the broker is down. The
+# caller passes in the current time.
 #
-# While it is open nothing is claimed for the broker; probes ask it with growing, jittered waits.
+# While it is open, no messages are claimed for the broker. The broker is probed at growing,
+# randomised intervals.
 
 _random = random.SystemRandom()
 _FIRST_WAIT = 0.5
@@ -26,7 +31,7 @@ _FIRST_WAIT = 0.5
 
 @dataclass(slots=True)
 class Breaker:
-    """The state of one broker. Times are monotonic seconds."""
+    """The circuit breaker of one broker. All times are monotonic seconds."""
 
     cap: timedelta
     """The longest wait between two probes."""
@@ -35,32 +40,39 @@ class Breaker:
     closed_at: float | None = None
     next_probe: float = 0.0
     probes_since_confirm: int = 0
-    """Probes since the broker last took a message."""
+    """The number of probes since the broker last confirmed a message."""
 
     @property
     def is_open(self) -> bool:
-        """Whether the broker is taken to be down."""
+        """Return whether the broker is considered to be down."""
         return self.opened_at is not None
 
     def trip(self, now: float, began: float) -> bool:
-        """Record that a call started at ``began`` found the broker down. True: this opened the breaker."""
+        """Record that a call that started at ``began`` found the broker down.
+
+        Return True if this opened the circuit breaker.
+        """
         if self.opened_at is not None:
             return False
         if self.closed_at is not None and began < self.closed_at:
-            return False  # late news of an outage that is over
+            return False  # This is a late report of an outage that has already ended.
         self.opened_at = now
         self._wait(now)
         return True
 
     def probe_is_due(self, now: float) -> bool:
-        """Whether the broker should be asked now."""
+        """Return whether the broker should be probed now."""
         return self.opened_at is not None and now >= self.next_probe
 
     def probed(self, answered: bool, now: float) -> timedelta | None:
-        """A probe came back. Closes the breaker where the broker answered: how long it was open."""
+        """Record the result of a probe, and close the circuit breaker if the broker answered.
+
+        Return how long the circuit breaker was open if this closed it, or otherwise None.
+        """
         if self.opened_at is None:
             return None
-        # Counted either way: a broker that answers probes and takes no messages would flap.
+        # Count successful probes too. Otherwise, if a broker answers probes but refuses messages,
+        # the circuit breaker would open and close rapidly.
         self.probes_since_confirm += 1
         if not answered:
             self._wait(now)
@@ -70,36 +82,41 @@ class Breaker:
         return open_for
 
     def worked(self) -> None:
-        """The broker has taken a message: should it go down again, the waits are short again."""
+        """Record that the broker confirmed a message, which resets the interval between probes."""
         self.probes_since_confirm = 0
 
     def _wait(self, now: float) -> None:
         ceiling = min(
             self.cap.total_seconds(), _FIRST_WAIT * 2 ** min(self.probes_since_confirm, 16)
         )
-        # At least half of it: an outage is no reason to hammer on the broker.
+        # Wait at least half of the limit, to avoid flooding a broker that is recovering.
         self.next_probe = now + self.rng.uniform(ceiling / 2, ceiling)
 
 
-# Where a claim begins to read, and how many rows it takes. Times are monotonic seconds, but for due times.
+# Where a claim starts to scan, and how many rows it takes. All times are monotonic seconds, except
+# for the due times of rows.
 
-#: Seconds from which on a claim has stepped over many rows, and what each row that it took adds to that.
+#: A claim is slow if it takes longer than SLOW_CLAIM seconds plus _SECONDS_A_ROW for each row. That
+#: indicates that it had to skip many rows.
 SLOW_CLAIM, _SECONDS_A_ROW = 0.02, 0.0002
-#: So many empty claims in a row are slow from this share of it on, beyond a round trip. A single one may have
-#: waited for another relay's turn.
+#: Empty claims also count as slow if _STREAK of them in a row each take this share of SLOW_CLAIM,
+#: not counting the round trip. A single one may just have waited for another relay's claim.
 _STREAK, _STREAK_SHARE = 3, 0.2
-#: After a slow claim, all rows are read again after so many times its duration, and seconds at most.
+#: After a slow claim, the next full scan is delayed by the claim's duration times the factor, but
+#: at most by the cap in seconds.
 _REREAD_FACTOR, _REREAD_CAP = 50, 5.0
-#: A row is due from its INSERT on, and seen from its commit on: most transactions take less than this.
+#: A row is due from its INSERT but visible only after its commit. Most transactions commit within
+#: this time.
 _LATE_COMMIT = timedelta(seconds=1)
 
 
 @dataclass(slots=True)
 class ClaimCursor:
-    """Where the last slow claim ended, so that the next ones need not step over the same rows.
+    """Remembers where the last slow claim ended, so that the next claims can start there.
 
-    These are blocked rows, those of other relays' topics, and dead ones that cannot be vacuumed. What turns up
-    behind the cursor is found when that ends.
+    This avoids scanning the same rows repeatedly: blocked rows, rows of other relays' topics, and
+    old row versions that cannot be vacuumed. Rows that become available before the cursor's
+    position are found when the cursor expires.
     """
 
     _due_since: datetime | None = None
@@ -108,27 +125,30 @@ class ClaimCursor:
     _streak: int = 0
 
     def due_since(self, now: float) -> datetime | None:
-        """The due time at which a claim begins; None: at the first row."""
+        """Return the due time at which the next claim starts, or None to start at the first row."""
         return self._due_since if now < self.ends else None
 
     def record_claim(self, rows: int, began: float, now: float) -> bool:
-        """A claim has ended. True: it was slower than its rows and the way to the server explain."""
+        """Record a finished claim. Return True if it was slow for its number of rows."""
         seconds = now - began - self._round_trip
         is_slow_and_empty = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
-        if not rows and began >= self.ends:  # it has read from the first row
+        if not rows and began >= self.ends:  # This claim scanned from the first row.
             self._streak = self._streak + 1 if is_slow_and_empty else 0
         return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW or (
             is_slow_and_empty and self._streak >= _STREAK
         )
 
     def record_round_trip(self, seconds: float) -> None:
-        """A trivial query took so long. The estimate rises slowly, so that a stall does not count."""
+        """Record the duration of a trivial query as the estimated round trip to the database.
+
+        The estimate rises slowly, so that a single stall has little effect.
+        """
         self._round_trip = min(seconds, self._round_trip + 0.001)
 
     def advance(self, reached: datetime, began: float, now: float) -> None:
-        """A slow claim has read as far as this due time."""
+        """Move the cursor to the due time that a slow claim has reached."""
         self._due_since = reached - _LATE_COMMIT
-        if began >= self.ends:  # it has read from the first row
+        if began >= self.ends:  # This claim scanned from the first row.
             self.ends = now + min(_REREAD_FACTOR * (now - began), _REREAD_CAP)
 
     def rewind(
@@ -146,26 +166,32 @@ class ClaimCursor:
 
 @dataclass(slots=True)
 class BatchSize:
-    """Rows in one claim: as many as the slowest publisher sends in the first half of a lease."""
+    """Chooses the batch size, so that the slowest publisher finishes within half of the lease."""
 
     most: int
     lease: float
-    """Seconds."""
+    """The duration of the lease in seconds."""
     _slow: dict[str, int] = field(default_factory=dict)
-    """By publisher, where fewer fit than ``most``. Powers of two: PostgreSQL keeps a plan for each size."""
+    """The reduced batch size of each slow publisher.
+
+    The sizes are powers of two, because PostgreSQL keeps a query plan for each size.
+    """
 
     def rows(self, full_publishers: Collection[str] = ()) -> int:
-        """For the next claim, which takes nothing for publishers that are full."""
+        """Return the size of the next claim, ignoring publishers that cannot take another batch."""
         sizes = (rows for alias, rows in self._slow.items() if alias not in full_publishers)
         return min(sizes, default=self.most)
 
     def grow(self, busy_publishers: Collection[str]) -> None:
-        """After a full batch: a slow publisher that has nothing to do keeps no other one's batches small."""
+        """Double the batch size of each slow publisher that is idle. Call it after a full batch.
+
+        Otherwise an idle slow publisher would keep the batches of all other publishers small.
+        """
         for alias in self._slow.keys() - set(busy_publishers):
             self._fit(alias, 2 * self._slow[alias])
 
     def record(self, alias: str, receipts: Collection[Receipt], began: float, now: float) -> None:
-        """A publisher's part of a batch has come back."""
+        """Adjust a publisher's batch size to the time it needed for its part of a batch."""
         seconds = max(now - began, 0.001)
         if seconds <= self.lease / 2 and alias not in self._slow:
             return
@@ -182,7 +208,10 @@ class BatchSize:
 
 @dataclass(slots=True)
 class Postponements:
-    """Notices that only postponed rows are left. They never run out of attempts, so a drain has to end there."""
+    """Detects that only postponed rows are left, so that ``drain()`` can return.
+
+    Postponed rows never run out of attempts, so ``drain()`` would otherwise retry them forever.
+    """
 
     are_repeating: bool = False
     _rows: set[int] = field(default_factory=set)
@@ -197,14 +226,15 @@ class Postponements:
             self._rows.update(receipts)
 
 
-# Batch -> rounds: in one round a strictly ordered aggregate has at most one message. Pure.
+# Splitting a batch into sub-batches ("rounds"). Each has at most one message of a strictly ordered
+# aggregate.
 
 OrderingOf: TypeAlias = Callable[[str], Ordering]
-"""Topic -> how its route keeps order."""
+"""A function that returns the ordering of a topic's route."""
 
 
 def ordering_key(claimed: Claimed, ordering_of: OrderingOf) -> tuple[str, str] | None:
-    """The aggregate in whose order the message stands; None for one that nothing holds back."""
+    """Return the message's aggregate type and id, or None if the message is unordered."""
     message = claimed.message
     if not message.is_ordered or ordering_of(message.topic) is Ordering.NONE:
         return None
@@ -212,10 +242,11 @@ def ordering_key(claimed: Claimed, ordering_of: OrderingOf) -> tuple[str, str] |
 
 
 def rounds(claimed: Sequence[Claimed], ordering_of: OrderingOf) -> list[list[Claimed]]:
-    """The messages in the order given, taken apart into rounds that are published one by one.
+    """Split the messages into sub-batches that are published one after another.
 
-    A strictly ordered message goes one round after the aggregate's previous one, a relaxed one in the
-    same round behind it, and an unordered one at once.
+    A strictly ordered message goes into the sub-batch after the previous message of its aggregate.
+    A message with relaxed ordering goes into the same sub-batch as that message, and an unordered
+    message goes into the first sub-batch.
     """
     result: list[list[Claimed]] = []
     latest: dict[tuple[str, str], int] = {}
@@ -232,7 +263,7 @@ def rounds(claimed: Sequence[Claimed], ordering_of: OrderingOf) -> list[list[Cla
     return result
 
 
-# Receipts + attempts + policies -> Settlements: what a publish means for the rows. Pure.
+# Deciding each row's settlement from its receipt, its attempts and the retry policies.
 
 _PUBLISHED = Published()
 
@@ -244,10 +275,11 @@ def settlements(
     unroutable: UnroutablePolicy,
     rng: random.Random = _random,
 ) -> dict[int, Settlement]:
-    """What becomes of each row. One without a receipt was not sent, or the broker has not answered.
+    """Return the settlement for each claimed row, by row id.
 
-    Of a topic's unroutable messages one is tried again soon, so that it shows when they have somewhere to
-    go; the others wait longer and longer.
+    A row without a receipt is released, because it was not sent or the broker has not answered. For
+    each unroutable topic, one message is retried soon to detect when the topic is routable again.
+    The topic's other messages wait increasingly long.
     """
     found: dict[int, Settlement] = {}
     probing = set[str]()
@@ -275,7 +307,7 @@ def settlements(
 
 
 def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
-    """Refund the row's uncounted attempt, or keep the row suspect if its attempt alone was not made."""
+    """Subtract the row's uncounted attempt, or keep the row suspect if it was not sent alone."""
     if isinstance(decided, Retry | Dead):
         return replace(decided, refund=decided.refund + claimed.uncounted)
     if isinstance(decided, Released) and not claimed.uncounted:
@@ -286,7 +318,7 @@ def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
 def settlement(
     receipt: Receipt, attempts: int, policy: RetryPolicy, rng: random.Random = _random
 ) -> Settlement:
-    """What becomes of the row. ``attempts`` counts from 1, this one included."""
+    """Return the settlement for one receipt. ``attempts`` includes the current attempt."""
     match receipt.outcome:
         case Outcome.CONFIRMED:
             return _PUBLISHED
@@ -305,7 +337,11 @@ def settlement(
 def _postponed(
     claimed: Claimed, receipt: Receipt, policy: RetryPolicy, longest: timedelta, rng: random.Random
 ) -> Retry:
-    """Retry without counting the attempt: after the requested delay, or later the older the message is."""
+    """Return a retry that does not count as an attempt.
+
+    It uses the delay that the receipt requests, or otherwise a delay that grows with the message's
+    age.
+    """
     message = claimed.message
     if receipt.delay is not None:
         delay = max(receipt.delay, policy.base)
@@ -324,7 +360,11 @@ def _unroutable(
     timeout: timedelta,
     rng: random.Random,
 ) -> Retry | Dead:
-    """Retry an unroutable message after about as long as it has waited, up to ``cap``; dead after ``timeout``."""
+    """Return the settlement for an unroutable message.
+
+    The message is retried after about as long as it has already waited, but at most after ``cap``.
+    It is marked as dead once it has waited for ``timeout``.
+    """
     left = timeout - waited
     if left <= timedelta(0):
         return Dead(receipt.reason, receipt.kind)
@@ -334,11 +374,11 @@ def _unroutable(
 
 
 def is_exhausted(attempts: int, policy: RetryPolicy) -> bool:
-    """Whether a claimed row exceeds ``max_attempts``: its last attempt was never settled."""
+    """Return whether a claimed row exceeds ``max_attempts`` because its last attempt never ended."""
     return attempts > policy.max_attempts
 
 
 def exhausted(attempts: int) -> Dead:
-    """The settlement of a row whose relay died or lost its lease at every attempt."""
+    """Return the settlement for a row whose relay died or lost its lease during every attempt."""
     reason = f"never settled in {attempts - 1} attempts: each relay died or lost its lease"
     return Dead(reason, cause="abandoned")

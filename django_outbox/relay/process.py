@@ -1,4 +1,4 @@
-"""The relay as a process: what stops it, and what wakes it from its sleep."""
+"""Stop a relay on request, and wake an idle relay when there is work."""
 
 from __future__ import annotations
 
@@ -25,58 +25,65 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 logger = logging.getLogger(__name__)
 
-#: The exit status after a second signal.
+#: The exit code after a second signal.
 EXIT_AT_ONCE = 130
-#: Seconds between two looks at whether the parent still lives.
+#: Seconds between two checks of whether the parent process is still running.
 _PARENT_INTERVAL = 1.0
 
 
 class Stop:
-    """Whether the relay should stop, and something to sleep on until it should.
+    """A flag that asks a relay or receiver to stop. Threads can sleep until it is set.
 
-    No lock is taken in ``set``: it may run in a signal handler that interrupts ``wait``.
+    ``set()`` takes no lock, because it may run in a signal handler that has interrupted ``wait()``.
     """
 
     def __init__(self) -> None:
         self.reason = ""
-        """Who asked for the stop; empty: nobody yet."""
+        """Why the stop was requested. It is empty until ``set()`` is called."""
         self.asked_at = inf
-        """Monotonic seconds."""
+        """The monotonic time at which the stop was requested."""
         self._read_fd, self._write_fd = os.pipe()
 
     @property
     def is_set(self) -> bool:
-        """Whether somebody asked for the stop."""
+        """Return whether a stop has been requested."""
         return self.reason != ""
 
     def set(self, reason: str = "stop") -> None:
-        """Ask for the stop. Safe in a signal handler and from any thread."""
+        """Request a stop. It is safe to call this in a signal handler and from any thread.
+
+        :param reason: A non-empty description of the request, for the log.
+        """
         if not self.reason:
             self.asked_at = monotonic()
             self.reason = reason
             os.write(self._write_fd, b"x")
 
     def wait(self, seconds: float) -> bool:
-        """Sleep that long, or until the stop. True: stop."""
+        """Sleep until a stop is requested or the timeout has passed.
+
+        :param seconds: The timeout.
+        :returns: Whether a stop has been requested.
+        """
         with selectors.DefaultSelector() as selector:
             selector.register(self._read_fd, selectors.EVENT_READ)
             return bool(selector.select(max(seconds, 0.0)))
 
     def fileno(self) -> int:
-        """A descriptor that is readable once the stop is set."""
+        """Return a file descriptor that becomes readable when a stop is requested."""
         return self._read_fd
 
     def close(self) -> None:
-        """Close the descriptors."""
+        """Close the file descriptors."""
         os.close(self._read_fd)
         os.close(self._write_fd)
 
 
 @contextmanager
 def stop_on_signals() -> Iterator[Stop]:
-    """A Stop that SIGTERM and SIGINT set while the block lasts; a second signal ends the process.
+    """Yield a ``Stop`` that SIGTERM and SIGINT set. A second signal ends the process immediately.
 
-    Outside of the main thread, which alone may listen to signals, nothing sets it.
+    Only the main thread can handle signals, so in other threads no signal sets the ``Stop``.
     """
     stop = Stop()
 
@@ -93,11 +100,11 @@ def stop_on_signals() -> Iterator[Stop]:
 
 @contextmanager
 def stop_with_parent(pid: int) -> Iterator[Stop]:
-    """A Stop for a process that belongs to another one: set by SIGTERM, and when the parent has ended.
+    """Yield a ``Stop`` that is set on SIGTERM or when the parent process ``pid`` ends.
 
-    A process manager may send SIGTERM to a whole group and the parent may send another, so a second
-    one changes nothing. SIGINT, by which a terminal interrupts the group, is left to the parent.
-    To be used in the main thread.
+    A second SIGTERM is ignored, because both the process manager and the parent may send one.
+    SIGINT is ignored too: a terminal sends it to the whole process group, and the parent handles
+    it. Call this function in the main thread.
     """
     stop = Stop()
 
@@ -131,22 +138,23 @@ def _signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
 
 
 _random = random.SystemRandom()
-#: Seconds of sleep from which on it pays to ask when the next scheduled row is due.
+#: Before a sleep longer than this many seconds, ask the database when the next row is due.
 _LONG_SLEEP = 1.0
-#: Seconds of work after which producers hear that no relay need be woken. For less it is not worth two
-#: round trips to the server, the first of which would delay what woke the relay.
+#: After working for this many seconds, the relay tells producers to stop notifying it. For shorter
+#: work, that is not worth two round trips to the server, the first of which would delay publishing.
 _LONG_WORK = 0.05
-#: So many wake-ups within so many seconds are a busy time. A commit that notifies has a lock of the whole server
-#: until it is on the disk, so that busy producers would wait for each other's disk.
+#: This many wake-ups within this many seconds switch the relay to polling. A commit that notifies
+#: holds a server-wide lock until it is on disk, so busy producers would wait for each other.
 _BUSY_WAKEUPS, _BUSY_WITHIN = 10, 0.3
-#: Seconds for which a relay then polls, and seconds between those polls.
+#: How many seconds the relay then polls for, and the seconds between those polls.
 _BUSY_TIME, _BUSY_INTERVAL = 1.0, 0.01
 
 
 class Wakeup:
-    """What ends the sleep of an idle relay: the next poll, a scheduled row, a new one, or the stop.
+    """Puts an idle relay to sleep until the next poll, a due or new row, or a stop request.
 
-    Polls come between the two intervals, more rarely while nothing is due.
+    While nothing is due, the time between polls grows from the shorter to the longer value of
+    ``poll_interval``.
     """
 
     def __init__(
@@ -167,14 +175,18 @@ class Wakeup:
         self._busy_until = 0.0
 
     def had_work(self) -> None:
-        """There was something to do: poll soon again."""
+        """Record that the relay found work, which resets the poll interval to its shortest value."""
         self._interval = self._shortest
         self._has_skipped_sleep = False
         if self._listener is not None and self._clock() > self._woke_at + _LONG_WORK:
             self._listener.cancel()
 
     def next_wait(self) -> float:
-        """Seconds to the next poll: doubled each time, and jittered, so that relays spread."""
+        """Return the seconds until the next poll.
+
+        The interval doubles each time, and is randomised so that relays do not poll at the same
+        time.
+        """
         interval = self._interval
         self._interval = min(interval * 2, self._longest)
         return self._rng.uniform(max(self._shortest, interval / 2), interval)
@@ -182,24 +194,26 @@ class Wakeup:
     def sleep(
         self, stop: Stop, seconds_until_due: Callable[[], float | None], at_most: float = inf
     ) -> None:
-        """Sleep until something may be due, until the stop, or for ``at_most`` seconds.
+        """Sleep until a message may be due or a stop is requested, for at most ``at_most`` seconds.
 
-        ``seconds_until_due`` asks the database: 0 for work now, None where nothing is scheduled. It is
-        called after the listener has announced the sleep, so that no row falls between the two.
+        ``seconds_until_due`` queries the database. It returns 0 if a row is due now, and None if no
+        row is scheduled. It is called after the listener has requested notifications, so that no
+        new row can be missed.
         """
         if self._clock() < self._busy_until:
             stop.wait(_BUSY_INTERVAL)
             return
         interval = self.next_wait()
         is_announced = self._listener is not None and self._listener.prepare()
-        # An announced relay is woken, and polls at the longest interval all the same.
+        # A relay that receives notifications still polls, but at the longest interval.
         wait = self._longest if is_announced else interval
         due = seconds_until_due() if is_announced or wait > _LONG_SLEEP else None
         if due is not None and due <= 0:
             if not self._has_skipped_sleep:
                 self._has_skipped_sleep = True
                 return
-            # What is due and was not claimed at once is locked by somebody, and worth no race.
+            # A due row that the last claim did not get is locked by another transaction, so wait
+            # normally.
             wait = interval
         else:
             self._has_skipped_sleep = False
@@ -214,7 +228,7 @@ class Wakeup:
                 self._note_wakeup(self._woke_at)
 
     def _note_wakeup(self, now: float) -> None:
-        """Poll for a while where producers would have to wake this relay again and again."""
+        """Record a wake-up, and switch to polling for a while if wake-ups are very frequent."""
         self._wakeups.append(now)
         if len(self._wakeups) == _BUSY_WAKEUPS and now - self._wakeups[0] < _BUSY_WITHIN:
             self._wakeups.clear()
@@ -223,7 +237,7 @@ class Wakeup:
                 self._listener.cancel()
 
     def pause(self, stop: Stop, seconds: float) -> None:
-        """Sleep without being woken by new rows: no broker is there to take them."""
+        """Sleep without being woken by new rows. This is used while all brokers are down."""
         if self._listener is not None:
             self._listener.cancel()
         stop.wait(seconds)
@@ -235,9 +249,10 @@ class Wakeup:
 
 
 def wakeup_for(database: Database, settings: OutboxSettings) -> Wakeup:
-    """As ``OUTBOX["WAKEUP"]`` says: by default, new rows wake the relay where the database can do that.
+    """Return the ``Wakeup`` that ``OUTBOX["WAKEUP"]`` selects.
 
-    Raises ``ImproperlyConfiguredOutbox`` where ``"notify"`` is asked of one that cannot.
+    By default, new rows wake the relay if the database supports notifications. Raise
+    ``ImproperlyConfiguredOutbox`` if the setting is ``"notify"`` and the database does not.
     """
     if settings.wakeup == "poll":
         return Wakeup(settings.poll_interval)

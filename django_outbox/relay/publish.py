@@ -1,13 +1,13 @@
-"""Batches in flight: from the claim to the receipts of their publishers. No transaction is open.
+"""Pass claimed batches to their publishers and collect the receipts, outside any transaction.
 
-While a publisher works in the relay's own thread, as the one does that calls consumers, nothing is settled. The
-lease on all that is in flight is prolonged, so that no other relay repeats what only takes long, and what has to
-wait is left to others.
+A batch is split by publisher, so a slow broker delays only its own messages. Each part is published
+in sub-batches, and a sub-batch starts when the previous one has its receipts. A message is not sent
+if half of the lease has passed, the broker is down, the relay is stopping, or an earlier message of
+its aggregate has failed. An unroutable message blocks only later messages with the same topic.
 
-Each publisher has its own part of a batch in flight, so a slow broker delays only its own messages. A part is
-published in rounds, of which each begins when the one before has its receipts. A message is not sent if an
-earlier one of its aggregate has failed (one of its topic, where that is unroutable), if half of the lease is
-spent, if the broker is down, or if the relay stops.
+Some publishers, such as the one that calls consumers, run in the relay's own thread. Nothing can be
+settled during that time. A background thread therefore extends the leases of the batches in flight,
+so that no other relay repeats slow work, and releases waiting rows to other relays.
 """
 
 from __future__ import annotations
@@ -32,18 +32,19 @@ from django_outbox.relay.process import Stop
 from django_outbox.routing import Ordering
 
 NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"
-#: Gives a batch the whole lease again, but for rows that wait, which it releases. Returns what is left of the
-#: batch, and raises nothing.
+#: A function that renews a batch's lease and releases the given waiting rows. It returns the rest
+#: of the batch and must not raise.
 ProlongLease: TypeAlias = Callable[[Batch, Set[int]], Batch]
-#: Seconds between two heartbeats while a publisher works in the relay's own thread: a third of the silence by which
-#: a relay is taken to be gone. On SQLite each may be in the way of what a consumer writes.
+#: Seconds between two heartbeats while a publisher runs in the relay's own thread. This is a third
+#: of the time after which a silent relay counts as missing. It is not shorter because on SQLite a
+#: heartbeat can block a consumer's write.
 INLINE_HEARTBEAT_INTERVAL = 20.0
-#: Batches in flight to one publisher: while two wait for their confirms, the third is with the database.
-#: Twice as many give a classic queue some more to do and a quorum queue nothing, and a killed relay twice
-#: as much to repeat.
+#: The maximum number of batches in flight per publisher. While two wait for confirmations, the
+#: third is being claimed or settled. Twice as many would help classic queues a little and quorum
+#: queues not at all, and would double the duplicates after a crash.
 DEPTH = 3
-#: Messages in one call of a publisher that works in the relay's own thread: it may be slow, and the lease
-#: and the stop are looked at between two calls.
+#: The maximum number of messages per call of a publisher that runs in the relay's own thread. Such
+#: a publisher may be slow, and the lease and stop requests are checked only between calls.
 INLINE_ROUND = 10
 
 
@@ -52,21 +53,23 @@ class InFlightBatch:
     """One publisher's part of a claimed batch."""
 
     publisher: str | None
-    """Its alias; None: no route matches the topics."""
+    """The publisher's alias, or None if no route matches the messages' topics."""
     batch: Batch
     receipts: dict[int, Receipt] = field(default_factory=dict)
-    """By row id; each round adds its own. A row without one was not sent."""
+    """The receipts so far, by row id. A row without a receipt has not been sent."""
     waiting: set[int] = field(default_factory=set)
-    """Where the publisher works in the relay's own thread: the rows whose turn has not come."""
+    """The ids of rows that are still waiting for a publisher that runs in the relay's own thread.
+    """
     released: int = 0
-    """How many of these were released already. They are no longer in the batch."""
+    """How many waiting rows have already been released and removed from the batch."""
 
 
 class InFlightBatches:
-    """The batches that are with their publishers. Used by the relay's own thread only.
+    """Manages the batches that are being published. Only the relay's own thread may use it.
 
-    Its worker threads stay, since starting one for each batch costs more than handing the batch over. They
-    are daemons, which those of ``ThreadPoolExecutor`` are not: a publisher that hangs keeps no process alive.
+    Worker threads are reused, because starting a thread for each batch would be slower. Unlike the
+    threads of ``ThreadPoolExecutor``, they are daemon threads, so a publisher that hangs does not
+    keep the process from exiting.
     """
 
     def __init__(
@@ -83,7 +86,7 @@ class InFlightBatches:
         self._prolong, self._beat = prolong, beat
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._call_ends = inf
-        """Until when the publisher that works in this thread may take."""
+        """The monotonic time by which the publisher that runs in this thread must return."""
         self._in_flight: list[InFlightBatch] = []
         self._inline: list[InFlightBatch] = []
         self._held: list[InFlightBatch] = []
@@ -96,12 +99,12 @@ class InFlightBatches:
 
     @property
     def publishers(self) -> Counter[str]:
-        """How many batches each publisher has in flight."""
+        """Return the number of batches in flight for each publisher."""
         return Counter(each.publisher for each in self._in_flight if each.publisher is not None)
 
     @property
     def full_publishers(self) -> set[str]:
-        """The publishers that have as many batches in flight as they may."""
+        """Return the publishers that have the maximum number of batches in flight."""
         return {alias for alias, count in self.publishers.items() if count >= DEPTH}
 
     def send(self, batch: Batch) -> None:
@@ -136,7 +139,7 @@ class InFlightBatches:
 
     @property
     def must_settle_first(self) -> bool:
-        """Whether ``publish_inline`` would keep others in flight from being settled."""
+        """Return whether ``publish_inline()`` would delay the settling of other batches in flight."""
         return 0 < len(self._inline) < len(self._in_flight)
 
     def publish_inline(self) -> None:
@@ -148,7 +151,9 @@ class InFlightBatches:
                     self._publish(part)
 
     def next_finished(self, wait: float) -> InFlightBatch | None:
-        """The next batch that has its receipts; waits so many seconds for one."""
+        """Return the next batch that has its receipts, or None if none finishes within ``wait``
+        seconds.
+        """
         try:
             finished = self._finished.get(timeout=wait)
         except Empty:
@@ -157,12 +162,12 @@ class InFlightBatches:
         return finished
 
     def abandon(self) -> list[InFlightBatch]:
-        """Give up waiting. Returns what is in flight, with the receipts that are there."""
+        """Stop waiting, and return the batches in flight with the receipts that they have so far."""
         abandoned, self._in_flight = self._in_flight, []
         return [replace(each, receipts=dict(each.receipts)) for each in abandoned]
 
     def close(self) -> None:
-        """Let the worker threads end, each as soon as its publisher returns."""
+        """Tell each worker thread to end as soon as its publisher returns."""
         for _ in range(self._threads):
             self._handed_over.put(None)
 
@@ -171,7 +176,7 @@ class InFlightBatches:
             self._publish(part)
 
     def _publish(self, part: InFlightBatch) -> None:
-        """Publish the batch and write its receipts down. Raises nothing that a publisher raises."""
+        """Publish one part of a batch and store its receipts. Publisher exceptions become receipts."""
         claimed = [
             each for each in part.batch.claimed if not is_exhausted(each.charged, self._retry)
         ]
@@ -183,7 +188,8 @@ class InFlightBatches:
                     )
             else:
                 self._publish_in_rounds(part.publisher, part, claimed)
-        except BaseException as error:  # it is the contract of publishers to raise nothing
+        # Publishers must not raise, so this is a bug in the publisher.
+        except BaseException as error:
             if is_interrupt(error) and threading.current_thread() is threading.main_thread():
                 raise
             rest = [each for each in claimed if each.row_id not in part.receipts]
@@ -205,7 +211,8 @@ class InFlightBatches:
             for start in range(0, len(whole), size):
                 turn = whole[start : start + size]
                 if is_inline:
-                    # Before the look at the clock: after half-time what waits is released.
+                    # Do this before checking the time, because rows that are still waiting after
+                    # half of the lease are released.
                     part.waiting.difference_update([each.row_id for each in turn])
                     self._call_ends = monotonic() + self._longest_call * len(turn)
                 is_stopping = self._stop is not None and self._stop.is_set
@@ -225,15 +232,17 @@ class InFlightBatches:
 
     @contextmanager
     def _prolonging_leases(self, batch: Batch) -> Iterator[None]:
-        """Prolong the in-flight leases from a background thread, once half of this batch's lease is spent.
+        """Extend the leases in flight from a background thread once half of this batch's lease has
+        passed.
 
-        Not for ever: a consumer that hangs is to run out of attempts.
+        The extensions stop after the consumer timeout, so that a message whose consumer hangs
+        eventually runs out of attempts.
         """
         is_over = threading.Event()
         self._call_ends = inf
 
         def prolong() -> None:
-            due = batch.half_time + 0.01  # after it no round begins
+            due = batch.half_time + 0.01  # No sub-batch starts after this time.
             while (
                 not is_over.wait(min(max(due - monotonic(), 0), INLINE_HEARTBEAT_INTERVAL))
                 and monotonic() < self._call_ends
@@ -260,7 +269,7 @@ class InFlightBatches:
         return key is not None and ((key, "") in blocked or (key, claimed.message.topic) in blocked)
 
     def _publish_round(self, alias: str, claimed: Sequence[Claimed]) -> dict[int, Receipt]:
-        """One call of the publisher; a receipt for each row."""
+        """Call the publisher once, and return a receipt for each row by row id."""
         round_ = Publishing(alias, [each.message for each in claimed])
         with publishing(round_):
             round_.receipts = self._publishers[alias].publish(round_.messages)

@@ -1,7 +1,8 @@
-"""Write the settlements of a batch back, fenced, and send their signals.
+"""Record the outcome of a batch in the database and send the corresponding signals.
 
-A settle that does not reach the database is repeated until the lease is over, or the relay may wait no
-longer; then the rows are somebody else's, and each may be published once more under the same message id.
+A row is updated only if the relay still holds its lease. If the database is down, the update is
+retried until the lease expires or the shutdown timeout passes. After that, another relay may claim
+the rows and publish them again with the same message ids.
 """
 
 from __future__ import annotations
@@ -37,13 +38,13 @@ from django_outbox.policies import RetryPolicy, retry_delay
 
 logger = logging.getLogger(__name__)
 
-#: Between two tries at a database that is away.
+#: The backoff between attempts to reach a database that is down.
 DATABASE_BACKOFF = RetryPolicy(base=timedelta(seconds=0.2), cap=timedelta(seconds=5))
 
 
 @dataclass(slots=True)
 class Totals:
-    """Message counts by settlement, for a turn, a drain, or a relay's lifetime."""
+    """The number of messages for each outcome, for one batch, one drain or a relay's lifetime."""
 
     claimed: int = 0
     published: int = 0
@@ -54,12 +55,12 @@ class Totals:
     lost: int = 0
 
     def add(self, other: Totals) -> None:
-        """Count the other's messages in."""
+        """Add the counts of ``other`` to these counts."""
         for each in fields(self):
             setattr(self, each.name, getattr(self, each.name) + getattr(other, each.name))
 
     def since(self, earlier: Totals) -> Totals:
-        """What was added to an earlier state of these sums."""
+        """Return the difference between these counts and an earlier copy of them."""
         return Totals(
             **{
                 each.name: getattr(self, each.name) - getattr(earlier, each.name)
@@ -73,7 +74,7 @@ class Totals:
 
     @property
     def is_clean(self) -> bool:
-        """Whether no attempt failed."""
+        """Return whether no message was retried, marked as dead, or lost its lease."""
         return not (self.retried or self.dead or self.lost)
 
 
@@ -85,9 +86,10 @@ def settle(
     delete_published: bool,
     pause: Callable[[float], bool],
 ) -> Totals:
-    """Settle the batch and report it; returns the counts of what was applied.
+    """Write the settlements, send their signals, and return the counts for each outcome.
 
-    ``pause`` sleeps between two tries at a database that is away. False: try no more.
+    If the database is down, ``pause`` is called to sleep between attempts. It returns False to stop
+    retrying.
     """
     lost = _write(database, batch, settlements, delete_published, pause)
     applied = [
@@ -177,10 +179,10 @@ def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | N
 
 
 def prolong_lease(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
-    """Have the lease end a whole lease from now, and release the rows that wait. For a thread of its own.
+    """Renew the batch's lease and release its ``waiting`` rows. Call it from a background thread.
 
-    Returns what is left of the batch: all of it while the database is away. The next call comes before the
-    lease is over.
+    Return the batch without the released rows. If the database is down, return the batch unchanged;
+    the caller tries again before the lease expires.
     """
     released = {each.row_id: Released() for each in batch.claimed if each.row_id in waiting}
     kept = tuple(each for each in batch.claimed if each.row_id not in waiting)

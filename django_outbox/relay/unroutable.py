@@ -1,7 +1,8 @@
-"""What a relay knows of unroutable messages: whether there are any, and which topics have a route again.
+"""Track whether unroutable messages exist, and which of their topics have become routable again.
 
-An unroutable message blocks only its own topic within its aggregate. That makes a claim slower, so claims allow for
-it only while there are such messages. When one of them is published, the others of its topic are made due.
+An unroutable message blocks only its own topic within its aggregate. That rule makes claims slower,
+so it is applied only while such messages exist. When one of them is published, the other waiting
+messages of its topic become due.
 """
 
 from __future__ import annotations
@@ -22,14 +23,17 @@ logger = logging.getLogger(__name__)
 
 #: Seconds between two searches for unroutable messages that other relays have tried.
 _SEARCH_INTERVAL = 10.0
-#: Seconds between two runs of ``make_due``, and for how long one topic may keep the relay from its other work.
+#: Seconds between two runs of ``make_due``, and the maximum seconds that a run spends on one topic.
 _MAKE_DUE_INTERVAL, _MAKE_DUE_SECONDS = 5.0, 1.0
-#: Rows in one transaction of ``make_due``.
+#: The number of rows that ``make_due`` updates in one transaction.
 _MADE_DUE_AT_ONCE = 2000
 
 
 class UnroutableMessages:
-    """Used by the relay's own thread only. Times are monotonic seconds."""
+    """Tracks unroutable messages for one relay.
+
+    Only the relay's own thread may use it. All times are monotonic seconds.
+    """
 
     def __init__(self, database: Database, longest_backoff: timedelta) -> None:
         self._database = database
@@ -39,13 +43,14 @@ class UnroutableMessages:
 
     @property
     def are_expected(self) -> bool:
-        """Whether claims have to allow for unroutable rows: ``Limits.unroutable_apart``."""
+        """Return whether unroutable rows may exist, which sets ``Limits.unroutable_apart``."""
         return monotonic() < self._expected_until
 
     def record(self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement]) -> None:
-        """Note which messages of a settled batch were unroutable, and which no longer are."""
+        """Record which messages of a settled batch were unroutable, and which became routable."""
         if any(isinstance(each, Retry) and not each.is_charged for each in decided.values()):
-            # The relay that tries the message next, a backoff from now at the latest, records it in turn.
+            # The message is retried within the longest backoff, and the relay that retries it
+            # renews this.
             self._expected_until = monotonic() + self._longest_backoff
         self._routable_again.update(
             each.message.topic
@@ -54,7 +59,11 @@ class UnroutableMessages:
         )
 
     def search(self) -> bool:
-        """Ask the table now and then, since a relay never tries other relays' topics. True: some were found."""
+        """Query the table for unroutable rows, at most every ten seconds. Return True if any are
+        found.
+
+        The query is needed because this relay does not see the results for other relays' topics.
+        """
         if monotonic() < self._search_at:
             return False
         self._search_at = monotonic() + _SEARCH_INTERVAL
@@ -65,7 +74,10 @@ class UnroutableMessages:
         return True
 
     def make_due(self) -> bool:
-        """End the backoff of messages whose topic has a route again. False: there is no such topic, or not yet."""
+        """Make the waiting messages of newly routable topics due now.
+
+        Return False if there is no such topic, or if the previous run was too recent.
+        """
         if not self._routable_again or monotonic() < self._make_due_at:
             return False
         for topic in sorted(self._routable_again):
@@ -75,11 +87,12 @@ class UnroutableMessages:
         return True
 
     def _make_topic_due(self, topic: str) -> None:
-        """Rows keep their turn within their aggregates, by their attempts.
+        """Make the unroutable messages of one topic due now, within a time limit.
 
-        Those that are left when time is up follow after one of these is published.
+        The rows keep their attempts, and therefore their position in their aggregates. Rows that
+        are left when the time is up are handled after one of the updated rows has been published.
         """
-        # A row that failed for another reason as well waits out its own backoff.
+        # A row that has also failed for another reason keeps its backoff.
         waiting = self._rows.retrying().filter(
             topic=topic, attempts=1, available_at__gt=DatabaseNow()
         )
@@ -103,7 +116,10 @@ class UnroutableMessages:
 
     @property
     def _rows(self) -> OutboxMessageQuerySet:
-        """In the order of the index of tried messages: they may be few among many others."""
+        """Return the unroutable rows in the order of the index of attempted messages.
+
+        Using that index is fast even if they are only a few rows in a large table.
+        """
         return (
             OutboxMessage.objects.using(self._database.alias)
             .filter(unroutable_since__isnull=False)

@@ -1,1 +1,1 @@
-"""Health of the outbox for probes: a JSON view, and a check for django-health-check."""
+"""Health checks for the outbox: a JSON view, and a check for django-health-check."""

@@ -1,4 +1,4 @@
-"""The check for django-health-check, from version 4: ``"django_outbox.contrib.health.checks.Outbox"``."""
+"""An outbox check for django-health-check 4 and later."""
 
 from __future__ import annotations
 
@@ -13,22 +13,27 @@ from django_outbox.contrib.health.views import stats_and_troubles
 
 @dataclasses.dataclass
 class Outbox(HealthCheck):  # type: ignore[misc] # it has no types
-    """The outbox is read, relays work, their brokers answer, and no message waits for too long.
+    """Check that the outbox is delivering messages.
 
-    Give options as ``("django_outbox.contrib.health.checks.Outbox", {"max_dead": 0})``.
+    The check fails if the outbox tables cannot be read, no relay is running, a broker is down, or a
+    message has waited too long. To pass options, list the check as
+    ``("django_outbox.contrib.health.checks.Outbox", {"max_dead": 0})``.
     """
 
     database: str | None = None
-    """The alias; None: the one that is written to."""
+    """The database alias. If it is None, the database that the outbox writes to is used."""
     max_age: timedelta | None = None
-    """How long a message may be due; None: ``OUTBOX["ALERT_AGE"]``."""
+    """How long a message may be due. If it is None, ``OUTBOX["ALERT_AGE"]`` is used."""
     max_dead: int | None = None
-    """How many messages may be dead; None: any number."""
+    """The number of dead messages that is allowed. If it is None, there is no limit."""
     require_relay: bool = True
-    """Whether a relay has to be alive."""
+    """Whether the check fails if no relay is running or a relay has disappeared."""
 
     def run(self) -> None:
-        """Raises ``ServiceUnavailable`` with everything that is wrong."""
+        """Run the check.
+
+        :raises ServiceUnavailable: If there are problems. Its message lists all of them.
+        """
         _, found = stats_and_troubles(
             self.database, self.max_age, self.max_dead, self.require_relay
         )

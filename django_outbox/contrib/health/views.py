@@ -1,4 +1,4 @@
-"""The JSON view: ``path("health/outbox/", HealthView.as_view())``."""
+"""A view that reports the health of the outbox as JSON."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ def stats_and_troubles(
     max_dead: int | None,
     require_relay: bool,
 ) -> tuple[Stats | None, list[tuple[str, str]]]:
-    """The statistics, None where the database does not answer; and the code and text of each trouble."""
+    """Return the outbox statistics and a list with the code and description of each problem.
+
+    The statistics are None if the database cannot be read.
+    """
     alias = database or outbox_alias()
     try:
         with temporary_connection(alias):
@@ -43,7 +46,10 @@ def stats_and_troubles(
 
 
 def _texts(stats: Stats, max_age: timedelta) -> Iterator[tuple[Trouble, str]]:
-    """The troubles that fail a probe, each with its text. No text names a message or a host."""
+    """Yield the code and description of each problem that can fail a health check.
+
+    The descriptions never name a message or a host.
+    """
     due, limit = (stats.oldest_due or timedelta(0)).total_seconds(), max_age.total_seconds()
     yield Trouble.TOO_OLD, f"A message has been due for {due:.0f} s; {limit:.0f} s are well."
     yield Trouble.NO_RELAY, "No relay is at work. Start manage.py outbox_relay."
@@ -64,24 +70,25 @@ def _texts(stats: Stats, max_age: timedelta) -> Iterator[tuple[Trouble, str]]:
 
 
 class HealthView(View):
-    """200 where the outbox is well, 503 where somebody should look at it.
+    """Respond with status 200 if the outbox is healthy, and with 503 if it needs attention.
 
-    ``{"status": "ok" or "failing", "troubles": [{"code": …, "text": …}]}``, and with ``show_stats`` what
-    ``outbox_stats --json`` prints under ``"stats"``: counts, relays by host name, error classes.
+    The body is ``{"status": "ok" or "failing", "troubles": [{"code": …, "text": …}]}``. If
+    ``show_stats`` is true, the key ``"stats"`` contains the output of ``outbox_stats --json``,
+    which includes the host names of relays and the classes of errors.
     """
 
     http_method_names = ["get", "head", "options"]
 
     database: str | None = None
-    """The alias; None: the one that is written to."""
+    """The database alias. If it is None, the database that the outbox writes to is used."""
     max_age: timedelta | None = None
-    """How long a message may be due; None: ``OUTBOX["ALERT_AGE"]``."""
+    """How long a message may be due. If it is None, ``OUTBOX["ALERT_AGE"]`` is used."""
     max_dead: int | None = None
-    """How many messages may be dead; None: any number."""
+    """The number of dead messages that is allowed. If it is None, there is no limit."""
     require_relay: bool = True
-    """Whether a relay has to be alive."""
+    """Whether the check fails if no relay is running or a relay has disappeared."""
     show_stats: bool = False
-    """Whether the answer includes the statistics. The view does no authentication."""
+    """Whether the response includes the statistics. The view does not authenticate requests."""
 
     # With ATOMIC_REQUESTS an unreachable database would raise before the view could answer 503.
     @method_decorator(outside_transactions)
@@ -91,7 +98,7 @@ class HealthView(View):
         return response
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """The state now, as JSON."""
+        """Return the current health of the outbox as a JSON response."""
         stats, found = stats_and_troubles(
             self.database, self.max_age, self.max_dead, self.require_relay
         )

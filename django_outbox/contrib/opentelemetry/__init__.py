@@ -1,18 +1,20 @@
-"""Traces from the producer's transaction to the consumer's, through the table and the broker.
+"""OpenTelemetry tracing that follows a message from its producer to its consumers.
 
-``INSTALLED_APPS = [..., "django_outbox.contrib.opentelemetry"]`` turns it on, or ``install()``. Only the
-API of OpenTelemetry is needed; without an SDK in the process no span is made.
+To turn it on, add ``"django_outbox.contrib.opentelemetry"`` to ``INSTALLED_APPS`` or call
+``install()``. Only the OpenTelemetry API is required. If no SDK is set up, no spans are recorded.
 
-Spans by the messaging semantic conventions of OpenTelemetry (1.41, status: development).
+There are three spans, which follow OpenTelemetry's semantic conventions for messaging (version
+1.41, not yet stable):
 
-    create  PRODUCER  in the producer's transaction; its context travels as ``traceparent``
-    send    CLIENT    in the relay, around the call of the publisher; linked to the create spans
-    process CONSUMER  around the consumer's transaction; linked to the create and the send span
+- ``create`` (PRODUCER) is recorded in the producer's transaction. Its context is sent in the
+  ``traceparent`` header.
+- ``send`` (CLIENT) covers the relay's call of the publisher and links to the create spans.
+- ``process`` (CONSUMER) covers the consumer's transaction and links to the create and send spans.
 
-https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/
+See https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/
 
-No attribute holds anything of a payload, of a header, or of an aggregate: ids of aggregates and
-correlation ids may be a person's. Exceptions are named by their class; their text may hold values.
+Attributes never contain payloads, headers, aggregate ids or correlation ids, because these may
+identify a person. For the same reason, only the class of an exception is recorded.
 """
 
 from __future__ import annotations
@@ -48,18 +50,20 @@ __all__ = ["TracingObserver", "install", "uninstall"]
 SYSTEM: Final = "django_outbox"
 SCHEMA_URL: Final = "https://opentelemetry.io/schemas/1.41.0"
 TRACEPARENT: Final = "traceparent"
-#: Names the send span. ``traceparent`` names the create span from end to end, as the conventions have it.
+#: The header that identifies the send span. As the conventions require, ``traceparent`` always
+#: identifies the create span.
 SENT_BY: Final = "outbox-traceparent"
-#: The SDK keeps so many links of a span unless told otherwise; a batch of more has several send spans.
+#: By default the SDK keeps this many links per span, so a larger batch gets several send spans.
 LINKS_PER_SPAN: Final = 128
 
-# Trace context alone, whatever propagators the process has: baggage may hold anything.
+# Propagate only the trace context, whichever propagators are configured, because baggage may
+# contain personal data.
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 _FAULTS: Final = frozenset({Outcome.REJECTED, Outcome.FAILED, Outcome.BROKER_DOWN})
 
 
 class TracingObserver(Observer):
-    """Makes the spans."""
+    """An observer that records OpenTelemetry spans for messages."""
 
     def __init__(self, tracer_provider: TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer(SYSTEM, __version__, tracer_provider, SCHEMA_URL)
@@ -67,7 +71,10 @@ class TracingObserver(Observer):
     def headers_for(
         self, topic: str, message_id: UUID, given: Mapping[str, HeaderValue]
     ) -> Mapping[str, str]:
-        """The context of a create span. None where the caller gave a context of its own."""
+        """Record a create span and return the headers that carry its context.
+
+        If the caller supplied a ``traceparent`` header, record nothing and return no headers.
+        """
         if TRACEPARENT in given:
             return {}
         span = self._tracer.start_span(
@@ -80,7 +87,7 @@ class TracingObserver(Observer):
 
     @contextmanager
     def publishing(self, publishing: Publishing) -> Iterator[None]:
-        """Send spans around the call, and their context in the messages that go out."""
+        """Wrap the publisher's call in send spans, and add their context to the messages."""
         messages, sent = publishing.messages, list[Message]()
         with ExitStack() as stack:
             for start in range(0, len(messages), LINKS_PER_SPAN):
@@ -95,7 +102,7 @@ class TracingObserver(Observer):
 
     @contextmanager
     def consuming(self, consuming: Consuming) -> Iterator[None]:
-        """A process span around the consumer's transaction."""
+        """Wrap the consumer's transaction in a process span."""
         messages = consuming.messages
         with self._tracer.start_as_current_span(
             _named("process", messages),
@@ -119,7 +126,7 @@ class TracingObserver(Observer):
 
     @contextmanager
     def _send_span(self, publishing: Publishing, part: Sequence[Message]) -> Iterator[Span]:
-        """A span for this part of the batch, which has failed where a receipt says so."""
+        """Record a send span for this part of the batch. A failed receipt marks it as failed."""
         span = self._tracer.start_span(
             _named("send", part),
             kind=SpanKind.CLIENT,
@@ -144,7 +151,7 @@ class TracingObserver(Observer):
             span.end()
 
 
-#: Without the text of exceptions.
+#: Span options that keep the messages of exceptions out of the trace.
 _QUIETLY: Final[Any] = {"record_exception": False, "set_status_on_exception": False}
 
 
@@ -161,7 +168,7 @@ def _about(topic: str, message_id: UUID) -> dict[str, str]:
 
 
 def _about_all(messages: Sequence[Message]) -> dict[str, str | int]:
-    """The attributes that all messages share; the others are on the span's links."""
+    """Return the span attributes that all messages share. The links carry the other attributes."""
     if len(messages) == 1:
         return dict(_about(messages[0].topic, messages[0].id))
     found: dict[str, str | int] = {"messaging.batch.message_count": len(messages)}
@@ -177,7 +184,7 @@ def _named(operation: str, messages: Sequence[Message]) -> str:
 
 
 def _headers(span: Span) -> dict[str, str]:
-    """``traceparent`` and ``tracestate``; nothing where there is no trace."""
+    """Return the span's ``traceparent`` and ``tracestate`` headers, or none if there is no trace."""
     carrier: dict[str, str] = {}
     _PROPAGATOR.inject(carrier, context=trace.set_span_in_context(span, Context()))
     return carrier
@@ -208,7 +215,10 @@ def _links(message: Message, *names: str) -> Iterator[Link]:
 
 
 def _parent_of(messages: Sequence[Message]) -> Context | None:
-    """The create span of a single message, unless the work takes place inside another span."""
+    """Return the create span's context to use as the parent of a process span.
+
+    Return None if there are several messages or if another span is already active.
+    """
     if len(messages) != 1 or trace.get_current_span().get_span_context().is_valid:
         return None
     created = _span_context(messages[0], TRACEPARENT)
@@ -224,9 +234,10 @@ _installed: list[TracingObserver] = []
 
 
 def install(tracer_provider: TracerProvider | None = None) -> None:
-    """Trace from here on. None: the global provider, also one that is set later.
+    """Start tracing messages with OpenTelemetry. Calling it again replaces the earlier setup.
 
-    A second call replaces the first.
+    :param tracer_provider: The provider to use. The default is the global provider, even if that is
+        set later.
     """
     uninstall()
     observer = TracingObserver(tracer_provider)

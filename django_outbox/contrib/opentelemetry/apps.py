@@ -1,4 +1,4 @@
-"""The app that turns tracing on."""
+"""The Django app that turns on OpenTelemetry tracing."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from django.utils.translation import gettext_lazy as _
 
 
 class OpenTelemetryConfig(AppConfig):
-    """``INSTALLED_APPS = ["django_outbox.contrib.opentelemetry", …]``."""
+    """Turns on tracing if ``"django_outbox.contrib.opentelemetry"`` is in ``INSTALLED_APPS``."""
 
     name = "django_outbox.contrib.opentelemetry"
     label = "django_outbox_opentelemetry"
     verbose_name = _("Transactional outbox: traces")
 
     def ready(self) -> None:
-        """Trace with the global tracer provider."""
+        """Start tracing with the global tracer provider."""
         from django_outbox.contrib.opentelemetry import install
 
         install()

@@ -1,10 +1,11 @@
-"""Metrics for Prometheus, in the registry that ``prometheus_client`` and django-prometheus serve.
+"""Prometheus metrics, in the default registry that ``prometheus_client`` and django-prometheus
+serve.
 
-``INSTALLED_APPS = [..., "django_outbox.contrib.prometheus"]`` turns them on, or ``install()``. All of them
-are listed in docs/howto/watching.md.
+To turn them on, add ``"django_outbox.contrib.prometheus"`` to ``INSTALLED_APPS`` or call
+``install()``. The metrics are listed in docs/reference/monitoring.md.
 
-The names are imported on first use (PEP 562): they need the models, and Django imports this package as an
-app before there are any.
+The names in this package are imported on first use (PEP 562), because they need the models and
+Django imports an app's package before it loads any models.
 """
 
 from __future__ import annotations

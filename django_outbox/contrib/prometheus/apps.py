@@ -1,4 +1,4 @@
-"""The app that turns the metrics on."""
+"""The Django app that turns on the Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class PrometheusConfig(AppConfig):
-    """``INSTALLED_APPS = ["django_outbox.contrib.prometheus", …]``."""
+    """Turns on the metrics if ``"django_outbox.contrib.prometheus"`` is in ``INSTALLED_APPS``."""
 
     name = "django_outbox.contrib.prometheus"
     label = "django_outbox_prometheus"

@@ -1,4 +1,4 @@
-"""The metrics: counted by this process, and read from the database at a scrape."""
+"""The Prometheus metrics. Some are counted by this process, and others are read from the database."""
 
 from __future__ import annotations
 
@@ -43,16 +43,17 @@ from django_outbox.operations.stats import Stats, collect_stats
 
 logger = logging.getLogger("django_outbox.contrib.prometheus.metrics")
 
-# What topics are called in metrics: each name is a time series for ever, so there are few of them.
+# Topic labels. Every label value creates a permanent time series, so there must be few of them.
 
-#: A topic without event type and without route.
+#: The label of a topic that has neither an event type nor a route.
 OTHER: Final = "other"
 
 
 def topic_label(topic: str) -> str:
-    """A registered topic by its name, any other by the pattern of its route.
+    """Return the metric label for a topic.
 
-    So there are at most as many names as event types and routes, whatever topics are made at run time.
+    The label is the topic itself if an event type is registered for it, and otherwise the pattern
+    of its route. This limits the number of labels even if topics are generated at run time.
     """
     if latest_version(topic) is not None:
         return topic
@@ -60,18 +61,18 @@ def topic_label(topic: str) -> str:
     return OTHER if route is None else route.pattern
 
 
-# What this process does: counters and histograms, fed by the signals and by watching calls.
+# Counters and histograms for the work of this process. Signals and an observer update them.
 #
-# With several processes behind one port, ``PROMETHEUS_MULTIPROC_DIR`` sums them up as for any other metric.
+# If several processes share one port, ``PROMETHEUS_MULTIPROC_DIR`` sums them like any other metric.
 
-#: Seconds. A confirm takes milliseconds, a time-out 20 s.
+#: Buckets in seconds. They range from a typical confirmation to a timeout, which takes 20 seconds.
 _CALL_BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 20, 30)
-#: Seconds. From a commit that wakes a relay to an outage of half a day.
+#: Buckets in seconds. They range from an immediate wake-up to an outage of twelve hours.
 _DELAY_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600, 14400, 43200)
 
 
 class ProcessMetrics:
-    """The metrics of one process in one registry."""
+    """The metrics that count the work of this process, registered in one registry."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         named: Any = {"namespace": "django_outbox", "registry": registry}
@@ -133,13 +134,13 @@ class ProcessMetrics:
         }
 
     def connect(self) -> None:
-        """Count from here on."""
+        """Connect the signal receivers and the observer that update the metrics."""
         for signal, receiver in self._receivers.items():
             signal.connect(receiver, weak=False)
         add_observer(self._observer)
 
     def disconnect(self) -> None:
-        """Count no more, and take the metrics out of the registry."""
+        """Stop updating the metrics and remove them from the registry."""
         for signal, receiver in self._receivers.items():
             signal.disconnect(receiver)
         remove_observer(self._observer)
@@ -207,7 +208,7 @@ class _MetricsObserver(Observer):
     @contextmanager
     def consuming(self, consuming: Consuming) -> Iterator[None]:
         began = perf_counter()
-        yield  # what raises is counted by the signal, once for each message at fault
+        yield  # If the consumer raises, the consumer_failed signal counts each message that failed.
         name, now = consuming.consumer, datetime.now(UTC)
         self._metrics.handling_seconds.labels(name).observe(perf_counter() - began)
         delays = self._metrics.delivery_seconds.labels(name)
@@ -218,19 +219,22 @@ class _MetricsObserver(Observer):
 
 
 def _observe_delay(histogram: Any, message: Message, now: datetime) -> None:
-    """From the row's time, by the database's clock, to now by this process's: at least 0."""
+    """Record the seconds since the message was created.
+
+    The database's clock and this process's clock may differ, so a negative result is recorded as 0.
+    """
     if message.created_at is not None:
         histogram.observe(max((now - message.created_at).total_seconds(), 0.0))
 
 
-# The state of the table and of the relays, read when Prometheus asks, with a few small statements.
+# Gauges for the table and the relays. A few small queries read them when Prometheus scrapes.
 
 #: Seconds for which cached statistics are served while another scrape waits for the database.
 _STALE: Final = 60.0
 
 
 def _families(stats: Stats | None) -> Iterator[Metric]:
-    """The metrics of the table and the relays; without values where there are no statistics."""
+    """Yield the metrics that are read from the database. If ``stats`` is None, they have no values."""
 
     def gauge(name: str, text: str, read: Callable[[Stats], float]) -> Metric:
         value = None if stats is None else read(stats)
@@ -296,10 +300,12 @@ def _seconds(duration: timedelta | None) -> float:
 
 
 class OutboxCollector(Collector):
-    """Register it in any registry: ``REGISTRY.register(OutboxCollector())``.
+    """A Prometheus collector that reads the state of the outbox from the database.
 
-    ``database``: the alias, by default the one that is written to. ``max_age``: seconds during which
-    an answer is given again.
+    You can add it to any registry, for example with ``REGISTRY.register(OutboxCollector())``.
+
+    :param database: The database alias. The default is the database that the outbox writes to.
+    :param max_age: The number of seconds for which the values are cached.
     """
 
     def __init__(self, database: str | None = None, max_age: float = 10.0) -> None:
@@ -311,17 +317,17 @@ class OutboxCollector(Collector):
         self._has_failed = False
 
     def describe(self) -> list[Metric]:
-        """The metrics without values: a registry asks for them when the collector is registered."""
+        """Return the metrics without values. A registry calls this when it registers the collector."""
         return [_database_up(None), *_families(None)]
 
     def collect(self) -> list[Metric]:
-        """The metrics of now, or of up to ``max_age`` seconds ago."""
+        """Return the metrics, with values that are at most ``max_age`` seconds old."""
         stats = self._stats()
         return [_database_up(0)] if stats is None else [_database_up(1), *_families(stats)]
 
     def _stats(self) -> Stats | None:
         if not self._lock.acquire(blocking=False):
-            # Another scrape waits for the database; one of them is enough.
+            # Another scrape is already waiting for the database, so do not start a second query.
             return self._last if monotonic() - self._read_at < _STALE else None
         try:
             if monotonic() - self._read_at >= self._max_age:
@@ -337,7 +343,7 @@ class OutboxCollector(Collector):
             with temporary_connection(alias):
                 stats = collect_stats(database=alias)
             stats = stats.with_dead_letters()
-        except Exception as error:  # whatever it is, /metrics goes on
+        except Exception as error:  # No error may break the /metrics endpoint.
             if not self._has_failed:
                 logger.warning(
                     "The outbox cannot be looked at for its metrics: %s.",
@@ -350,15 +356,17 @@ class OutboxCollector(Collector):
         return stats
 
 
-# Turn the metrics on and off, by registry.
+# Turning the metrics on and off for a registry.
 
 _installed: dict[CollectorRegistry, tuple[ProcessMetrics, OutboxCollector | None]] = {}
 
 
 def install(registry: CollectorRegistry = REGISTRY, *, database: bool = True) -> bool:
-    """Count what this process does, and with ``database`` show the table's state at each scrape.
+    """Register the outbox metrics and start updating them.
 
-    Returns whether this call turned them on: a second one for the same registry changes nothing.
+    :param registry: The Prometheus registry. The default is the global registry.
+    :param database: Whether to include the metrics that are read from the database.
+    :returns: True if this call registered the metrics, or False if they were already registered.
     """
     if registry in _installed:
         return False
@@ -372,7 +380,10 @@ def install(registry: CollectorRegistry = REGISTRY, *, database: bool = True) ->
 
 
 def uninstall(registry: CollectorRegistry = REGISTRY) -> None:
-    """Count no more, and take the metrics out of the registry."""
+    """Stop updating the outbox metrics and remove them from a registry.
+
+    :param registry: The registry that was passed to ``install()``.
+    """
     if registry not in _installed:
         return
     metrics, collector = _installed.pop(registry)
@@ -386,10 +397,13 @@ def uninstall(registry: CollectorRegistry = REGISTRY) -> None:
 
 @contextmanager
 def metrics_server(host: str, port: int) -> Iterator[int]:
-    """Serve ``/metrics`` while the block lasts; yields the port, chosen by the system for 0.
+    """Serve ``/metrics`` over HTTP while the ``with`` block runs, and yield the port number.
 
-    The metrics are turned on for as long, where they were not on before. Raises ``OSError`` where
-    the address cannot be had.
+    If the metrics are not installed yet, they are installed until the block ends.
+
+    :param host: The address to listen on.
+    :param port: The port to listen on. If it is 0, the operating system chooses a free port.
+    :raises OSError: If the server cannot listen on that address and port.
     """
     with ExitStack() as stack:
         if install():

@@ -1,14 +1,14 @@
-"""Sentry's traces from the producer's transaction to the consumer's, through the table and the broker.
+"""Sentry tracing that follows a message from its producer to its consumers.
 
-``INSTALLED_APPS = [..., "django_outbox.contrib.sentry"]`` turns it on, or ``install()``. It does nothing
-until ``sentry_sdk.init()`` was called.
+To turn it on, add ``"django_outbox.contrib.sentry"`` to ``INSTALLED_APPS`` or call ``install()``.
+It does nothing until ``sentry_sdk.init()`` has been called.
 
-Spans for Sentry's page on queues, and the headers ``sentry-trace`` and ``baggage`` on the message.
-
+It records the spans that Sentry's Queues page needs, and adds the ``sentry-trace`` and ``baggage``
+headers to messages. See
 https://docs.sentry.io/platforms/python/tracing/instrumentation/custom-instrumentation/queues-module/
 
-Spans hold the topic, the message id, the size and how long the message was under way: nothing of its
-payload, its headers or its aggregate.
+Spans contain the message's topic, id, size, retry count and latency. They never contain its
+payload, headers or aggregate.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ BAGGAGE: Final = "baggage"
 
 
 class SentryObserver(Observer):
-    """Makes the spans, where Sentry is initialised."""
+    """An observer that records Sentry spans for messages, if Sentry is initialised."""
 
     def headers_for(
         self, topic: str, message_id: UUID, given: Mapping[str, HeaderValue]
     ) -> Mapping[str, str]:
-        """The trace that the producer is in; nothing where the caller gave one of its own."""
+        """Return the headers that carry the current trace, unless the caller supplied its own."""
         if SENTRY_TRACE in given or not sentry_sdk.is_initialized():
             return {}
         with child_span("queue.publish", topic, _identity(topic, message_id)):
@@ -49,7 +49,7 @@ class SentryObserver(Observer):
 
     @contextmanager
     def consuming(self, consuming: Consuming) -> Iterator[None]:
-        """A span around the consumer's transaction, in the producer's trace or the one at work."""
+        """Wrap the consumer's transaction in a span of the active trace or the producer's trace."""
         if not sentry_sdk.is_initialized():
             yield
             return
@@ -85,7 +85,7 @@ _observer = SentryObserver()
 
 
 def install() -> None:
-    """Carry Sentry's traces along from here on."""
+    """Start recording Sentry spans and propagating Sentry's traces in message headers."""
     add_observer(_observer)
 
 

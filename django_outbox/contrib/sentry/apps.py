@@ -1,4 +1,4 @@
-"""The app that carries Sentry's traces along."""
+"""The Django app that turns on Sentry tracing."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class SentryConfig(AppConfig):
-    """``INSTALLED_APPS = ["django_outbox.contrib.sentry", …]``."""
+    """Turns on tracing if ``"django_outbox.contrib.sentry"`` is in ``INSTALLED_APPS``."""
 
     name = "django_outbox.contrib.sentry"
     label = "django_outbox_sentry"

@@ -1,4 +1,4 @@
-"""``manage.py outbox_asyncapi``: the AsyncAPI 3.0 document of all event types."""
+"""``manage.py outbox_asyncapi``: generate an AsyncAPI 3.0 document for all event types."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``manage.py outbox_calls``: calls to other systems without a known outcome, and what became of them."""
+"""``manage.py outbox_calls``: list and resolve external requests whose outcome is unknown."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from django_outbox.management.output import OutboxCommand
 from django_outbox.models import ExternalCallQuerySet
 from django_outbox.times import shown
 
-#: Calls of each database that are listed, the oldest first.
+#: The maximum number of requests that are listed for each database, oldest first.
 _LISTED = 100
 
 
 class Command(OutboxCommand):
-    """Lists them, or says of the chosen ones whether they took effect."""
+    """Lists unresolved external requests, or records whether the selected ones took effect."""
 
     help = (
         "Lists the calls to other systems (once_outside) whose outcome nobody knows. With --took-effect or"

@@ -1,4 +1,4 @@
-"""``manage.py outbox_consume``: receive events from RabbitMQ or Kafka until told to stop."""
+"""``manage.py outbox_consume``: receive events from RabbitMQ or Kafka and call their consumers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from django_outbox.relay.process import stop_on_signals, stop_with_parent
 
 
 class Command(ProcessCommand):
-    """Runs until SIGTERM or SIGINT; then the message at work is finished and acknowledged."""
+    """Receives events until SIGTERM or SIGINT, then finishes and acknowledges the current message."""
 
     help = "Receives events from RabbitMQ or Kafka and hands them to the consumers of this project."
 

@@ -1,4 +1,4 @@
-"""``manage.py outbox_dead_letters``: what this service's consumers gave up, and what becomes of it."""
+"""``manage.py outbox_dead_letters``: manage messages that this service's consumers dead-lettered."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from django_outbox.operations.dead_letters import (
 from django_outbox.operations.selection import Selection
 from django_outbox.times import in_words, shown
 
-#: Letters of one reason and topic that are named; ``-v 2`` names all.
+#: How many ids are listed for each reason and topic. ``-v 2`` lists all of them.
 _NAMED: Final = 3
 _DONE: Final = {Decision.REQUEUE: "Requeued", Decision.DISCARD: "Discarded"}
 
 
 class Command(OutboxCommand):
-    """Lists letters, shows those that are named, or requeues or discards what the filters choose."""
+    """Lists, shows, requeues or discards the dead letters that match the filters."""
 
     help = (
         "Lists the messages that this service's consumers gave up, by reason and topic. With --id shows them,"
@@ -104,7 +104,9 @@ class Command(OutboxCommand):
     def _visit(
         self, store: DeadLetterStore, queue: str, selection: Selection, options: dict[str, Any]
     ) -> str:
-        """List, show or change the letters of one queue; what went wrong there."""
+        """List, show or change the dead letters of one queue. Return a problem's description, or
+        "".
+        """
         decision, verbosity = options["decision"], options["verbosity"]
         try:
             if decision is not None:
@@ -138,8 +140,11 @@ class Command(OutboxCommand):
 
 
 def _selection(options: dict[str, Any]) -> Selection:
-    """The letters that the options choose. Raises ``CommandError`` where they say nothing or too much."""
-    # Consumers write down when they give up, each by its own clock.
+    """Return the selection of dead letters that the command's options describe.
+
+    Raise ``CommandError`` if options contradict each other or a required option is missing.
+    """
+    # Use the local clock, because dead letters get their timestamps from the consumers' clocks.
     selection = shared_selection(options, lambda: datetime.now(UTC))
     given = selection != Selection()
     if options["all"] and given:
@@ -157,7 +162,10 @@ def _selection(options: dict[str, Any]) -> Selection:
 
 
 def _list(found: FoundLetters, named: int) -> Iterator[str]:
-    """The letters by topic and reason, the largest groups first, the oldest letters of each by name."""
+    """Yield lines that group the dead letters by topic and reason, largest group first.
+
+    Each group lists the ids of its ``named`` oldest dead letters.
+    """
     visit, number = found.visit, len(found.letters)
     among = f" among the first {visit.seen:,} of {visit.total:,}" if found.is_cut else ""
     yield f"{found.queue}: {messages_in_words(number)}{among}"
@@ -175,7 +183,7 @@ def _list(found: FoundLetters, named: int) -> Iterator[str]:
 
 
 def _page(queue: str, letter: DeadLetter) -> Iterator[str]:
-    """All about one letter that is not personal."""
+    """Yield lines with the details of one dead letter. Personal data is masked."""
     yield f"{letter.id}  {letter.topic}"
     yield f"  in        {queue}"
     yield f"  given up  {_age(letter)}" + (f", by {letter.queue}" if letter.queue else "")

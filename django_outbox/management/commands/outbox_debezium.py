@@ -1,4 +1,4 @@
-"""``manage.py outbox_debezium``: the configuration of Debezium's connector, and whether the database fits."""
+"""``manage.py outbox_debezium``: print the Debezium connector's configuration, or check the setup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``manage.py outbox_discard``: give messages up for good."""
+"""``manage.py outbox_discard``: mark messages as discarded, so that they are not published."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django_outbox.operations.changes import DISCARD
 
 
 class Command(ActionCommand):
-    """Discards dead messages, and with ``--status pending`` pending ones."""
+    """Discards dead messages, or pending messages if ``--status pending`` is given."""
 
     help = (
         "Discards dead messages, and with --status pending those that nobody shall receive. What they"

@@ -1,4 +1,4 @@
-"""``manage.py outbox_import``: take over what waits in another outbox."""
+"""``manage.py outbox_import``: move unsent rows from another outbox table into this outbox."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django_outbox.operations.import_rows import import_rows
 
 
 class Command(OutboxCommand):
-    """Rows become events and are deleted, in the same transaction."""
+    """Enqueues an event for each row of another outbox and deletes the row in the same transaction."""
 
     help = (
         "Takes over the rows of another outbox: enqueues an event for each and deletes it, in one"

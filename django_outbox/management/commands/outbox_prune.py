@@ -1,4 +1,4 @@
-"""``manage.py outbox_prune``: delete what is settled and older than its retention."""
+"""``manage.py outbox_prune``: delete finished rows that are older than their retention period."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django_outbox.operations.prune import prune
 
 
 class Command(BaseCommand):
-    """Prints how many rows of each kind were deleted."""
+    """Deletes old rows and prints how many rows of each kind were deleted."""
 
     help = "Deletes messages, inbox rows and stored responses older than OUTBOX['RETENTION']."
 

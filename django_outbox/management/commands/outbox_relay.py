@@ -1,4 +1,4 @@
-"""``manage.py outbox_relay``: publish what the outbox holds."""
+"""``manage.py outbox_relay``: publish the messages in the outbox."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class Command(ProcessCommand):
 
 @contextmanager
 def _watchers(options: Mapping[str, Any], settings: OutboxSettings) -> Iterator[list[Watcher]]:
-    """The watchers of the relay's health: liveness file, readiness file, and service manager."""
+    """Yield the configured health reporters: the liveness file, the readiness file and systemd."""
     watchers: list[Watcher] = []
     with ExitStack() as files:
         if path := options["liveness_file"]:

@@ -18,7 +18,7 @@ from django_outbox.routing import EVENT_KINDS
 
 
 class Command(ActionCommand):
-    """Makes published messages pending, or sends them at once to a single consumer."""
+    """Makes published messages pending again, or sends them directly to a single consumer."""
 
     help = (
         "Sends published messages again, under the same message ids: to every consumer, through the"
@@ -49,7 +49,7 @@ class Command(ActionCommand):
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
         takes = super().takes(selection, options)
-        # The call of a task is sent to no consumer, even where a filter names it.
+        # Task messages are never sent to a consumer, even if a filter selects them.
         return takes & Q(kind__in=EVENT_KINDS) if options["new_consumer"] else takes
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:

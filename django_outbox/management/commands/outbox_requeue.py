@@ -1,4 +1,4 @@
-"""``manage.py outbox_requeue``: give messages that failed another try."""
+"""``manage.py outbox_requeue``: retry messages that have failed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from django_outbox.operations.changes import REQUEUE
 
 
 class Command(ActionCommand):
-    """Makes dead messages pending, and with ``--status pending`` retrying ones due now."""
+    """Makes dead messages pending again. With ``--status pending``, retries failing messages now."""
 
     help = (
         "Makes dead messages pending again, due now, their attempts starting over; with --status"

@@ -1,4 +1,4 @@
-"""``manage.py outbox_schema``: hold the event types against a snapshot, of this service or of another."""
+"""``manage.py outbox_schema``: write a snapshot of the event types, or compare them with one."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Command(BaseCommand):
         self.stdout.write(f"No breaking change against {path}.")
 
     def compare(self, current: Snapshot, path: Path) -> None:
-        """Hold copies of another service's event types against its snapshot."""
+        """Compare this project's copies of another service's event types with its snapshot."""
         published = _read(path)
         shared = sorted(current.keys() & published.keys())
         if not shared:
@@ -75,7 +75,7 @@ class Command(BaseCommand):
 
 def _read(path: Path) -> Snapshot:
     try:
-        # Editors of some systems begin a file with a byte order mark.
+        # Some editors start a file with a byte order mark.
         found: Snapshot = json.loads(path.read_text(encoding="utf-8-sig"))
     except FileNotFoundError:
         raise CommandError(f"There is no {path}: write it with 'outbox_schema write'.") from None

@@ -1,4 +1,4 @@
-"""``manage.py outbox_stats``: how the outbox is doing, for people, cron and probes."""
+"""``manage.py outbox_stats``: show the state of the outbox, for people and for monitoring scripts."""
 
 from __future__ import annotations
 
@@ -22,13 +22,16 @@ from django_outbox.operations.troubles import Trouble, troubles
 from django_outbox.text import printable
 from django_outbox.times import duration, in_words, with_zone
 
-#: The exit status where something has been stuck for too long.
+#: The exit code if a message or an external request has waited longer than --max-age.
 TOO_OLD: Final = 2
 _CLEAR: Final = Verbatim("\x1b[H\x1b[2J")
 
 
 class Command(OutboxCommand):
-    """Counts by state, age, throughput, failures, relays. Reads little, however large the table is."""
+    """Shows message counts, waiting times, throughput, failures and relays.
+
+    The queries read only a limited number of rows, even if the table is large.
+    """
 
     help = (
         "Shows how the outbox is doing. With --max-age, exits with 2 where a message has been due, or the"
@@ -101,7 +104,7 @@ _WIDTH: Final = 80
 
 
 def stats_text(stats: Stats) -> str:
-    """A few lines for a terminal."""
+    """Return the statistics as text for a terminal."""
     return lines([*_head(stats), "", *_counts(stats), *_failures(stats), *_relays(stats)])
 
 

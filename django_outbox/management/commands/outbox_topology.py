@@ -1,4 +1,4 @@
-"""``manage.py outbox_topology``: make the exchanges, queues and Kafka topics of the settings exist."""
+"""``manage.py outbox_topology``: create the configured exchanges, queues and Kafka topics."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NO_EVENT_TYPES = "No event type is registered: what this project sends was not 
 
 
 class Command(OutboxCommand):
-    """Declare, compare, report. Exits with an error where something contradicts the settings."""
+    """Creates missing items in the broker, and fails if an existing item differs from the settings."""
 
     help = (
         "Declares the exchanges, queues and bindings of OUTBOX['TOPOLOGY'], and the topics of publishers to"
