@@ -104,6 +104,7 @@ def test_an_outage_of_the_database_is_no_failure_of_the_task(database, outbox_se
     relay_all()
     result.refresh()
     assert (result.status, result.errors) == (READY, [])
+    OutboxMessage.objects.update(available_at=DatabaseNow())  # the outage postponed it
     relay_all()
     result.refresh()
     assert (result.status, result.attempts) == (SUCCESSFUL, 2)
