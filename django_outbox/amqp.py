@@ -1,7 +1,8 @@
-"""A message as AMQP 0-9-1 properties, headers and body, written and read. Pure: no client is loaded.
+"""Convert messages to and from AMQP 0-9-1 properties, headers and body.
 
-Also what AMQP can carry at all, so that ``enqueue`` refuses the rest while somebody can still act
-on it. The attributes are those of cloudevents.py in binary form, prefix ``ce-``.
+The CloudEvents attributes from cloudevents.py are sent as headers with the prefix ``ce-``. This
+module also validates headers, so that ``enqueue()`` can refuse a header that AMQP cannot carry
+while the caller can still react. It does not import a client library.
 """
 
 from __future__ import annotations
@@ -30,16 +31,17 @@ from django_outbox.cloudevents import (
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message
 
-#: Topic, ids, source and header names are AMQP short strings (4.2.5.3): this many bytes of UTF-8.
+#: The maximum size in UTF-8 bytes of an AMQP short string (section 4.2.5.3). Topics, ids, the
+#: source and header names are short strings.
 SHORT_STRING_BYTES: Final = 255
-#: All headers of the caller together, encoded. The whole header frame must fit the broker's
-#: ``frame_max`` (128 KiB unless configured), and what we write ourselves takes at most 8 KiB.
+#: The maximum encoded size of all the caller's headers together. The whole header frame must fit
+#: the broker's ``frame_max`` (128 KiB by default), and our own headers need up to 8 KiB.
 HEADERS_BYTES: Final = 64 * 1024
 PERSISTENT: Final = 2
-#: What the routing keys of Debezium's heartbeats begin with. They go to the exchange of the events.
+#: The routing key prefix of Debezium's heartbeats, which go to the same exchange as events.
 DEBEZIUM_HEARTBEAT_PREFIX: Final = "__debezium-heartbeat."
 
-#: Sender-selected distribution: they change the route.
+#: RabbitMQ routes a message to additional queues if it has one of these headers.
 _BROKER_NAMES: Final = frozenset({"CC", "BCC"})
 _BROKER_PREFIXES: Final = (
     "x-death",
@@ -51,25 +53,26 @@ _BROKER_PREFIXES: Final = (
     "x-stream-",
     "x-opt-",
 )
-#: What our consumers note on a message that they republish, and relays on one that has an aggregate.
+#: The prefix of the headers that this library adds when it publishes or republishes a message.
 OWN_PREFIX: Final = "x-outbox-"
-#: Each aggregate belongs to one of these buckets, and a message of its has the header of that name. Its value says
-#: nothing. RabbitMQ leads buckets to partitions by it: part of the wire format, never change it.
+#: The names of the bucket headers. Each aggregate belongs to one bucket, and its messages carry
+#: that bucket's header with an arbitrary value. RabbitMQ chooses the partition by this name, so the
+#: names are part of the wire format and must never change.
 BUCKETS: Final = tuple(f"{OWN_PREFIX}bucket-{number}" for number in range(64))
 _OWN_PREFIXES: Final = (*(prefix.lower() for prefix in PREFIXES), OWN_PREFIX)
 
 
-#: What producers call a body that is text in Unicode, or is not encoded further.
+#: The content encodings with which producers label Unicode text or an unencoded body.
 _UNICODE: Final = frozenset(
     {"", "utf-8", "utf8", "ascii", "us-ascii", "identity", "binary", "7bit", "8bit", "utf-16"}
 )
-#: A larger timestamp counts milliseconds: as seconds this is the year 5138.
+#: A timestamp above this value is read as milliseconds. In seconds, it would be the year 5138.
 _LAST_SECOND: Final = 100_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class AmqpProperties:
-    """The ``basic`` properties that this wire format uses; ``None`` is not sent."""
+    """The AMQP ``basic`` properties of an outgoing message. Properties set to None are omitted."""
 
     headers: Mapping[str, HeaderValue] = field(repr=False)
     message_id: str
@@ -83,7 +86,10 @@ class AmqpProperties:
 
 
 class ReceivedProperties(Protocol):
-    """What is read of a received message's properties: any client's object with these names."""
+    """The properties that are read from a received message.
+
+    Any AMQP client's properties object with these attributes can be used.
+    """
 
     @property
     def headers(self) -> Any: ...
@@ -111,12 +117,15 @@ class ReceivedProperties(Protocol):
 
 
 def bucket_of(aggregate_id: str) -> str:
-    """The one of ``BUCKETS`` that an aggregate's messages, or calls with this order key, belong to."""
+    """Return the name of the bucket header for an aggregate id or a Celery order key."""
     return BUCKETS[crc32(aggregate_id.encode(errors="replace")) % len(BUCKETS)]
 
 
 def to_amqp(message: Message) -> AmqpProperties:
-    """The properties of a message. Its routing key is the topic, its body the stored JSON as UTF-8."""
+    """Return the AMQP properties for a message.
+
+    The caller uses the topic as the routing key and the stored JSON, encoded as UTF-8, as the body.
+    """
     headers: dict[str, HeaderValue] = {
         f"ce-{name}": value for name, value in attributes_of(message).items()
     }
@@ -142,10 +151,13 @@ def from_amqp(
     routing_key: str = "",
     attempt: int = 1,
 ) -> Message:
-    """The message that was received. Raises ``MalformedMessage`` naming the part that is wrong.
+    """Build a ``Message`` from the properties and body of an AMQP delivery.
 
-    Where an attribute's header is missing, the property that means the same stands in for it, and
-    the routing key for the topic. Whether the body is JSON shows when ``payload`` is read.
+    If a CloudEvents header is missing, the equivalent AMQP property is used instead. The routing
+    key is the last fallback for the topic. The body is not parsed as JSON until ``payload`` is
+    read.
+
+    :raises MalformedMessage: If a part of the message is invalid. The error names that part.
     """
     received = properties.headers if isinstance(properties.headers, Mapping) else {}
     attributes, others = split_headers(received)
@@ -169,15 +181,18 @@ def from_amqp(
 
 
 def header_problem(name: str, value: object) -> str | None:
-    """Why AMQP, or this wire format, cannot carry this header; ``None`` where it can.
+    """Return the reason why a header cannot be sent, or None if it can.
 
-    The reason holds the name's length or the value's type, never the value.
+    The reason may mention the name's length or the value's type, but never the value itself.
     """
     return _name_problem(name) or value_problem(value)
 
 
 def headers_problem(headers: Mapping[str, object]) -> str | None:
-    """Why these headers cannot travel together; ``None`` where they can. Names the header at fault."""
+    """Return the reason why these headers cannot be sent together, or None if they can.
+
+    If a single header is invalid, the reason names it.
+    """
     size = 0
     for name, value in headers.items():
         problem = header_problem(name, value)
@@ -191,14 +206,15 @@ def headers_problem(headers: Mapping[str, object]) -> str | None:
 
 
 def received_headers(others: Mapping[str, object]) -> dict[str, HeaderValue]:
-    """The headers of a received message that are no attributes, as far as ``enqueue`` takes them again.
+    """Return the custom headers of a received message, limited to those ``enqueue()`` accepts.
 
-    Tables, lists and raw bytes are no headers of ours. Where the rest is too large, the largest are left out.
+    Headers whose values are tables, lists or binary data are dropped. If the remaining headers
+    exceed the size limit, the largest ones are dropped too.
     """
     own: dict[str, HeaderValue] = {}
     sizes: dict[str, int] = {}
     for name, received in others.items():
-        if name.startswith(OWN_PREFIX):  # its bucket: most messages have no other
+        if name.startswith(OWN_PREFIX):  # usually the bucket header, which is the only one here
             continue
         with suppress(TypeError):
             value = header_value(received)
@@ -212,12 +228,15 @@ def received_headers(others: Mapping[str, object]) -> dict[str, HeaderValue]:
 
 
 def is_reserved(name: str) -> bool:
-    """Whether the header belongs to this wire format or to the broker."""
+    """Return whether the header name is reserved by the wire format or by the broker."""
     return name.lower().startswith(_OWN_PREFIXES) or is_brokers(name)
 
 
 def is_brokers(name: str) -> bool:
-    """Whether the broker writes the header or routes by it: left out when a message is sent on."""
+    """Return whether RabbitMQ writes this header or routes by it.
+
+    Such headers are removed when a message is republished.
+    """
     return name in _BROKER_NAMES or name.startswith(_BROKER_PREFIXES)
 
 
@@ -238,13 +257,13 @@ def _name_problem(name: object) -> str | None:
 
 
 def value_problem(value: object) -> str | None:
-    """Why AMQP cannot carry this value of a header; ``None`` where it can."""
+    """Return the reason why AMQP cannot carry this header value, or None if it can."""
     if value is None or isinstance(value, bool):
         return None
     if isinstance(value, int):
         return None if -(2**63) <= value < 2**63 else "is a number of more than 64 bits"
     if isinstance(value, str):
-        start = value[: HEADERS_BYTES + 1]  # enough to refuse a longer one
+        start = value[: HEADERS_BYTES + 1]  # long enough to detect an oversized value
         problem = _string_problem(start)
         if problem is None and len(start.encode()) > HEADERS_BYTES:
             return f"is longer than {HEADERS_BYTES:,} bytes, all that travels with a message"
@@ -285,11 +304,14 @@ def _body_text(properties: ReceivedProperties, body: bytes) -> str:
 
 
 def _timestamp(value: object) -> datetime | None:
-    """The time in the property; None where it holds none: no reason to refuse a message."""
+    """Convert the ``timestamp`` property to a datetime.
+
+    Return None if it is missing or invalid, because that is no reason to refuse the message.
+    """
     if not isinstance(value, int) or isinstance(value, bool):
         return None
     try:
-        # AMQP counts seconds; what many clients are given is milliseconds.
+        # AMQP specifies seconds, but many producers send milliseconds.
         return datetime.fromtimestamp(value if value < _LAST_SECOND else value / 1000, UTC)
     except (OverflowError, ValueError, OSError):
         return None

@@ -1,11 +1,12 @@
-"""A message as a CloudEvent, written and read. Pure.
+"""Convert messages to and from CloudEvents. This module performs no I/O.
 
-Format: CloudEvents 1.0.2 with its partitioning, sequence and distributed-tracing extensions. Binary
-form: every attribute is a header of the transport, with a prefix. Structured form: one JSON object.
+The format is CloudEvents 1.0.2 with the partitioning, sequence and distributed tracing extensions.
+In binary mode, each attribute is sent as a prefixed header. In structured mode, the whole event is
+one JSON object.
 
-What is written is strict, what is read is not: every prefix that a binding uses is accepted, and
-values that a broker's client has turned into numbers, bytes or dates are taken back to text. What
-cannot be understood raises ``MalformedMessage``, which names the part and holds no value.
+Writing is strict and reading is tolerant. The reader accepts the prefixes of all protocol bindings,
+and converts numbers, bytes and dates back to text. Invalid input raises ``MalformedMessage``, which
+names the invalid part but never includes its value.
 """
 
 from __future__ import annotations
@@ -35,17 +36,17 @@ from django_outbox.messages import (
 )
 
 SPECVERSION: Final = "1.0"
-#: Of an event in structured form. Without a suffix it is taken for JSON as well.
+#: The content types of an event in structured mode. JSON is assumed if there is no suffix.
 STRUCTURED_CONTENT_TYPES: Final = frozenset(
     {"application/cloudevents+json", "application/cloudevents"}
 )
 BATCH_CONTENT_TYPE: Final = "application/cloudevents-batch"
 #: The payload of an event that has no data.
 NO_DATA: Final = "null"
-#: The prefixes of the attributes' headers, the one that is written first. Read in any case: what comes by
-#: way of HTTP has ``Ce-Id``.
+#: The accepted prefixes of attribute headers. The first one is used for writing. Prefixes are
+#: case-insensitive, because events that passed through HTTP have headers such as ``Ce-Id``.
 PREFIXES: Final = ("ce-", "ce_", "cloudEvents_", "cloudEvents:")
-#: Travel as headers of their own name, where OpenTelemetry looks for them.
+#: These are sent as headers without a prefix, because OpenTelemetry looks for them there.
 TRACE_HEADERS: Final = ("traceparent", "tracestate")
 #: Every attribute that ``attributes_of`` writes.
 ATTRIBUTES: Final = (
@@ -64,14 +65,14 @@ ATTRIBUTES: Final = (
     "causationid",
 )
 
-#: The caller's headers as one JSON object: an attribute of what Debezium publishes, since its event router makes
-#: a header of each column, and of nothing else.
+#: The attribute in which Debezium sends the caller's headers as one JSON object. Debezium's event
+#: router can only create one header for each table column.
 PACKED_HEADERS: Final = "headers"
 
-#: Characters that the tables can hold of a topic; a longer one could never be recorded as processed.
+#: The longest topic that the tables can store. A longer topic could not be recorded in the inbox.
 _LONGEST_TYPE: Final = 255
-#: What a handler's own events take over, and how many characters the tables can hold of each. No value
-#: of theirs is a reason to refuse the message: see ``context.fitted``.
+#: The attributes that a handler may copy into the events it enqueues, with the maximum length that
+#: the tables can store. Unsuitable values are adjusted by ``context.fitted``, not refused.
 _TAKEN_OVER: Final = {
     "subject": 255,
     "aggregatetype": 100,
@@ -84,21 +85,22 @@ _VERSION = re.compile(r"[0-9]{1,5}\Z", re.ASCII)
 _LEAP_SECOND = re.compile(r"(?<=[T ][0-9]{2}:[0-9]{2}:)60")
 _SPACE = re.compile(r"[ \t\n\r]*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
-#: The attributes that are read; the names of others appear in no error.
+#: The attributes that are read. The names of other attributes never appear in an error.
 _READ: Final = frozenset(ATTRIBUTES)
-#: The same by the names that we give their headers.
+#: Maps the header names that this library writes to their attribute names.
 _AS_WRITTEN: Final = {f"{PREFIXES[0]}{name}": name for name in ATTRIBUTES}
 
 
 def attributes_of(message: Message) -> dict[str, str]:
-    """The CloudEvents attributes of a message, names without prefix, every value as text.
+    """Return the CloudEvents attributes of a message as strings, keyed by unprefixed name.
 
-    ``datacontenttype`` is not among them: in binary form it is the transport's content type.
+    ``datacontenttype`` is not included, because binary mode sends it as the transport's content
+    type.
     """
     return {**shared_attributes(*sharing(message)), **own_attributes(message)}
 
 
-#: What messages have in common that share attributes.
+#: Returns the fields of a message that ``shared_attributes`` takes as arguments.
 sharing = attrgetter("source", "topic", "schema_version", "aggregate_type")
 
 
@@ -106,7 +108,7 @@ sharing = attrgetter("source", "topic", "schema_version", "aggregate_type")
 def shared_attributes(
     source: str, topic: str, schema_version: int, aggregate_type: str
 ) -> Mapping[str, str]:
-    """Those that are the same for one message after the other."""
+    """Return the attributes that many messages have in common, and that can be cached."""
     attributes = {
         "specversion": SPECVERSION,
         "source": source or "/",
@@ -120,7 +122,7 @@ def shared_attributes(
 
 
 def own_attributes(message: Message) -> dict[str, str]:
-    """Those that one message has for itself."""
+    """Return the attributes that differ from message to message, such as the id and the time."""
     attributes = {"id": message.event_id or str(message.id)}
     if message.created_at is not None:
         attributes["time"] = _rfc3339(message.created_at)
@@ -136,13 +138,13 @@ def own_attributes(message: Message) -> dict[str, str]:
 
 
 def sequence_text(sequence: int) -> str:
-    """A sequence as text that compares as the numbers do: zero-padded to 64 bits."""
+    """Format a sequence number with leading zeros, so that it sorts correctly as text."""
     return f"{sequence:019d}" if sequence >= 0 else f"-{-sequence:019d}"
 
 
 @lru_cache(maxsize=1024)
 def dataschema(topic: str, version: int) -> str:
-    """A URI that names the payload's schema; it changes whenever the version does."""
+    """Return the URI that identifies the payload's schema for this topic and version."""
     return f"urn:django-outbox:schema:{quote(topic, safe='.-_~')}:{version}"
 
 
@@ -153,10 +155,11 @@ def message_from(
     *,
     attempt: int = 1,
 ) -> Message:
-    """The message that these attributes (without prefix) and this body make up.
+    """Build a ``Message`` from unprefixed CloudEvents attributes and a body.
 
-    Attributes that are unknown or empty are ignored. Raises ``MalformedMessage`` where a required one is
-    missing or one cannot be understood.
+    Unknown and empty attributes are ignored.
+
+    :raises MalformedMessage: If a required attribute is missing or an attribute is invalid.
     """
     texts = {
         name: value
@@ -171,7 +174,8 @@ def message_from(
     own = dict(headers or {})
     for name in TRACE_HEADERS:
         trace = attributes.get(name)
-        # Printable by its format; a damaged one is no reason to refuse the message.
+        # A valid trace header is printable. An invalid one is ignored instead of failing the
+        # message.
         if trace and isinstance(trace, str) and trace.isprintable():
             own.setdefault(name, trace)
     source, event_id = texts.get("source", ""), texts.get("id", "")
@@ -201,18 +205,19 @@ def message_from(
 def split_headers(
     headers: Mapping[Any, object],
 ) -> tuple[dict[str, object], dict[str, object]]:
-    """A transport's headers as (CloudEvents attributes without prefix, all others).
+    """Split received headers into unprefixed CloudEvents attributes and all other headers.
 
-    Where one attribute came under several prefixes, the earlier of ``PREFIXES`` counts. Packed headers are
-    among the others, each by its name.
+    If an attribute appears under several prefixes, the earliest prefix in ``PREFIXES`` wins.
+    Headers that Debezium packed into one JSON object are unpacked and returned with the other
+    headers.
     """
     attributes: dict[str, object] = {}
-    ranks: dict[str, int] = {}  # of those that came under another name than we write
+    ranks: dict[str, int] = {}  # only for attributes with a non-default prefix
     others: dict[str, object] = {}
     for name, value in headers.items():
         if name in _AS_WRITTEN and not ranks:
             attributes[_AS_WRITTEN[name]] = value
-        elif isinstance(name, str):  # a name that is not UTF-8 is nobody's
+        elif isinstance(name, str):  # names that are not UTF-8 are ignored
             rank, attribute = _attribute(name)
             if attribute is None:
                 others[name] = value
@@ -229,16 +234,20 @@ def _unpacked(headers: object) -> dict[str, object]:
     try:
         found = json.loads(headers)
     except (ValueError, RecursionError):
-        return {}  # somebody else's attribute of that name
+        return {}  # another producer uses this attribute name for something else
     return found if isinstance(found, dict) else {}
 
 
 def header_value(value: object) -> HeaderValue:
-    """A received header as a value a ``Message`` can hold. Raises ``TypeError`` where it has none."""
+    """Convert a received header value to a type that a ``Message`` can store.
+
+    :raises TypeError: If the value cannot be converted.
+    """
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, str):
-        # What no row holds and no other transport takes; a handler may pass its headers on.
+        # A handler may forward its headers, but databases and other transports refuse NUL
+        # characters and unpaired surrogates.
         return fitted(value) if "\0" in value or _SURROGATE.search(value) else value
     if isinstance(value, int):
         return int(value)
@@ -248,9 +257,10 @@ def header_value(value: object) -> HeaderValue:
 
 
 def structured_text(message: Message) -> str:
-    """The CloudEvent as one JSON object (structured form), the payload's text as it is stored.
+    """Return the message as a CloudEvent in structured mode, which is one JSON object.
 
-    Holds the trace context, but not the caller's own headers: those stay the transport's.
+    The payload's stored text is included unchanged. The object contains the trace context, but not
+    the caller's custom headers, which are sent as transport headers.
     """
     event: dict[str, HeaderValue] = {**attributes_of(message), "datacontenttype": JSON_CONTENT_TYPE}
     event |= {name: message.headers[name] for name in TRACE_HEADERS if message.headers.get(name)}
@@ -261,9 +271,9 @@ def structured_text(message: Message) -> str:
 def message_from_structured(
     event: object, headers: Mapping[str, HeaderValue] | None = None, *, attempt: int = 1
 ) -> Message:
-    """The message in a CloudEvent that came as one JSON object, decoded already.
+    """Build a ``Message`` from a structured CloudEvent that has already been parsed from JSON.
 
-    Raises ``MalformedMessage`` as ``message_from`` does, and where the data is not JSON.
+    :raises MalformedMessage: If an attribute is missing or invalid, or the data is not JSON.
     """
     if not isinstance(event, Mapping):
         raise MalformedMessage("event", "is not a JSON object")
@@ -281,7 +291,10 @@ def _from_event(
 def parse_structured(
     text: str, headers: Mapping[str, HeaderValue] | None = None, *, attempt: int = 1
 ) -> Message:
-    """As ``message_from_structured``, from the JSON text. The data stays as it is written there."""
+    """Build a ``Message`` from the JSON text of a structured CloudEvent.
+
+    The text of ``data`` becomes the body unchanged.
+    """
     try:
         members = _members(text)
     except (ValueError, RecursionError) as error:
@@ -292,9 +305,12 @@ def parse_structured(
 
 
 def _members(text: str) -> dict[str, tuple[Any, str]]:
-    """The members of a JSON object, each with its text: a float has fewer digits than a number may.
+    """Parse a JSON object, and return both the value and the original text of each field.
 
-    Raises ``ValueError`` for what is not JSON, ``MalformedMessage`` for what is no object.
+    The text is needed because a JSON number can have more digits than a float.
+
+    :raises ValueError: If the text is not JSON.
+    :raises MalformedMessage: If the text is JSON but not an object.
     """
     at = _after_space(text, 0)
     if text[at : at + 1] != "{":
@@ -327,7 +343,7 @@ def _after_space(text: str, at: int) -> int:
 
 
 def is_json(content_type: object) -> bool:
-    """Whether a content type says JSON; none at all is taken for JSON."""
+    """Return whether the content type is JSON. A missing content type counts as JSON."""
     if content_type is None or content_type in ("", JSON_CONTENT_TYPE):
         return True
     if not isinstance(content_type, str):
@@ -337,7 +353,7 @@ def is_json(content_type: object) -> bool:
 
 
 def media_type(content_type: str) -> str:
-    """A content type without its parameters, in lower case."""
+    """Return the content type in lower case and without its parameters."""
     return content_type.partition(";")[0].strip().lower()
 
 
@@ -360,7 +376,7 @@ _cached_attribute = lru_cache(maxsize=1024)(_read_attribute)
 
 def _data(event: Mapping[str, Any]) -> str:
     data, encoded = event.get("data"), event.get("data_base64")
-    if data is not None or encoded is None:  # null is as good as absent
+    if data is not None or encoded is None:  # null is treated as missing
         return payload_text("data", data)
     try:
         return base64.b64decode(encoded, validate=True).decode("utf-8-sig") or NO_DATA
@@ -369,20 +385,23 @@ def _data(event: Mapping[str, Any]) -> str:
 
 
 def payload_text(part: str, payload: object) -> str:
-    """The JSON text of a payload that a transport has decoded. Raises ``MalformedMessage`` for the part."""
+    """Serialize a payload that a transport has already parsed back to JSON text.
+
+    :raises MalformedMessage: If the payload is not valid JSON. The error names ``part``.
+    """
     try:
         text = json.dumps(payload, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
     except ValueError:
         raise MalformedMessage(part, "is not JSON: it holds NaN or Infinity") from None
     except (TypeError, RecursionError):
         raise MalformedMessage(part, "is not JSON") from None
-    # Half a surrogate pair has no UTF-8: it becomes the escape as which it travelled.
+    # An unpaired surrogate cannot be encoded as UTF-8, so write it as a JSON escape again.
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 def _text(name: str, value: object) -> str:
     if name in _TAKEN_OVER and isinstance(value, (bytes, bytearray)):
-        return value.decode(errors="backslashreplace")  # some clients send ids as they have them
+        return value.decode(errors="backslashreplace")  # some clients send binary ids
     try:
         text = _plain_text(value)
     except TypeError as error:
@@ -392,13 +411,13 @@ def _text(name: str, value: object) -> str:
     if "\0" in text:
         raise MalformedMessage(name, "holds a NUL character")
     if _SURROGATE.search(text):
-        # JSON has escapes for what no database and no other transport takes.
+        # JSON can escape unpaired surrogates, but databases and other transports refuse them.
         raise MalformedMessage(name, "holds a lone surrogate, which is no Unicode text")
     return text
 
 
 def _plain_text(value: object) -> str:
-    """As the CloudEvents type system writes values as text."""
+    """Convert a value to text as the CloudEvents type system specifies."""
     if isinstance(value, str):
         return value
     if isinstance(value, bool):
@@ -406,7 +425,7 @@ def _plain_text(value: object) -> str:
     if isinstance(value, (int, Decimal)):
         return str(int(value)) if isinstance(value, int) else str(value)
     if isinstance(value, float) and math.isfinite(value):
-        # Go and JavaScript have whole numbers as floats.
+        # Go and JavaScript clients send integers as floats.
         return str(int(value)) if value.is_integer() and abs(value) < 2**53 else repr(value)
     if isinstance(value, datetime):
         return _rfc3339(value)
@@ -461,7 +480,7 @@ def _time(text: str | None) -> datetime | None:
     last = _LEAP_SECOND.sub("59", written)
     try:
         time = datetime.fromisoformat(last)
-        # No clock of ours has a leap second: it is the beginning of the next one.
+        # Python cannot represent a leap second, so use the start of the next second.
         if last != written:
             time += timedelta(seconds=1)
     except (ValueError, OverflowError):

@@ -1,1 +1,1 @@
-"""All that knows Kafka: publishing, receiving, dead letters, topics."""
+"""Kafka support: publishing, consuming, dead letters and topic creation."""

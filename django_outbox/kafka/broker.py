@@ -1,6 +1,6 @@
-"""Kafka as commands, checks and the admin use it: the contract of publishers/broker.py.
+"""The ``Broker`` implementation through which commands, checks and the admin use Kafka.
 
-Modules that need the client library are imported at use: the system checks run without it.
+Modules that need confluent-kafka are imported lazily, so that the system checks run without it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _JAVA_BUFFER: Final = 32 * 1024 * 1024
 
 
 class KafkaBroker(Broker):
-    """The cluster of one publisher."""
+    """The Kafka cluster that one publisher is configured for."""
 
     conflict_hint = (
         "Change them by Kafka's own tools. More partitions move aggregates to others: let consumers read"
@@ -49,11 +49,11 @@ class KafkaBroker(Broker):
 
     @property
     def address(self) -> str:
-        """The bootstrap servers."""
+        """The bootstrap servers, for use in messages."""
         return self._options.address
 
     def queues(self) -> list[GroupQueue]:
-        """The consumer groups."""
+        """Return the configured queues. On Kafka, each queue is a consumer group."""
         return [queue_of(self.alias, self._options, name) for name in self._options.queues]
 
     def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
@@ -78,7 +78,10 @@ class KafkaBroker(Broker):
         return self._options.topics_with(patterns)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """As the settings say: the cluster knows no bindings."""
+        """Return which topics reach which queues according to the settings.
+
+        The cluster is not asked, because Kafka has no bindings.
+        """
         unroutable = {
             topic: f"{topic!r} goes to {where(alias)}, whose TOPICS have no Kafka topic for it."
             for topic, alias in published.items()
@@ -93,7 +96,7 @@ class KafkaBroker(Broker):
         prefetch: int,
         on_turn: Callable[[], object],
     ) -> Receiver[Any]:
-        """A member of one consumer group."""
+        """Return a receiver that joins the consumer group of the given queue."""
         from django_outbox.kafka.consumer import GroupReceiver
 
         if len(queues) != 1:
@@ -108,19 +111,22 @@ class KafkaBroker(Broker):
         return GroupReceiver(self._options, queue, readers, where(self.alias), prefetch, on_turn)
 
     def dead_letters(self) -> DeadLetterStore:
-        """The dead-letter topics."""
+        """Return the object that lists, requeues and discards dead letters."""
         from django_outbox.kafka.dead_letters import KafkaDeadLetters
 
         return KafkaDeadLetters(self.queues(), self._options)
 
     def destination(self, consumer: str, queue: str) -> NoReturn:
-        """Refuse: a new consumer group needs no replay."""
+        """Raise ``NoQueueOfConsumer``, because on Kafka a new consumer group needs no replay."""
         raise NoQueueOfConsumer(
             f"On Kafka give {consumer!r} a queue of its own: it begins with the oldest event that Kafka has."
         )
 
     def connector_target(self, routes: Routes) -> ConnectorTarget:
-        """The publisher's Kafka topics, which must cover the routes."""
+        """Return the Debezium settings for publishing to this publisher's Kafka topics.
+
+        :raises ImproperlyConfiguredOutbox: If ``TOPICS`` does not cover every route.
+        """
         options = self._options
         for route in routes.routes:
             if not {"#", route.pattern} & options.topics.keys():

@@ -1,4 +1,4 @@
-"""A producer of confluent-kafka, and rounds of records that wait for their delivery reports."""
+"""A wrapper around confluent-kafka's producer that sends records and waits for delivery reports."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ logger = logging.getLogger("django_outbox.publishers.kafka")
 
 #: Seconds that one poll for delivery reports waits.
 _POLL: Final = 0.1
-#: Seconds that the client may take to report a message whose time is up.
+#: Extra seconds that the client is given to report a message that has timed out.
 _GRACE: Final = 1.0
 #: With these properties a client validates its configuration without connecting or logging.
 _OFFLINE: Final[dict[str, Any]] = {"bootstrap.servers": "", "log_level": 0}
@@ -29,13 +29,13 @@ _SET_BY_BROKERS: Final = ("session.timeout.ms", "heartbeat.interval.ms")
 
 @dataclass(frozen=True, slots=True)
 class Sending:
-    """One record on its way to one Kafka topic."""
+    """A record to be sent, with its destination topic and partition."""
 
     message_id: UUID
     topic: str
     record: KafkaRecord = field(repr=False)
     partition: int = -1
-    """-1 lets the client's partitioner choose."""
+    """The partition number, or -1 to let the client's partitioner choose."""
 
 
 class Handshakes:
@@ -43,24 +43,33 @@ class Handshakes:
 
     def __init__(self) -> None:
         self.failure = ""
-        """The name of the last error of TLS or SASL. Not its text, in which a broker may quote anything."""
+        """The name of the last TLS or SASL error.
+
+        Its text is not kept, because it could contain secrets.
+        """
 
     def note(self, error: KafkaError) -> None:
-        """The client's ``error_cb``, called while it is polled."""
+        """Record a TLS or SASL error. Pass this method to the client as its ``error_cb``."""
         if error.name() in HANDSHAKE_ADVICE:
             self.failure = error.name()
 
     def cause_of(self, error: KafkaException, client: Any) -> str:
-        """The name of what made a call fail. Polls the client, which must have no record to lose."""
+        """Return the name of the error that made a client call fail.
+
+        This polls the client and discards the result, so the client must have no records waiting.
+        """
         client.poll(0)
         return self.failure or error_name(error)
 
 
 class Client:
-    """One producer. Used by any number of threads at once; it sends in threads of its own."""
+    """A thread-safe Kafka producer that sends records in background threads."""
 
     def __init__(self, options: KafkaOptions) -> None:
-        """Raises ``ImproperlyConfiguredOutbox`` if the client refuses its configuration."""
+        """Create the producer.
+
+        Raise ``ImproperlyConfiguredOutbox`` if its configuration is refused.
+        """
         self.handshakes = Handshakes()
         try:
             self._producer = Producer(
@@ -69,17 +78,18 @@ class Client:
         except (KafkaException, TypeError, ValueError) as error:
             raise refused_config(error, options) from None
         self.is_broken = False
-        """Whether a fatal error has ended this producer."""
+        """Whether a fatal error has made this producer unusable."""
         self._down_at = -math.inf
         self._failed_partitions: dict[tuple[str, int], str] = {}
         self.partition_counts: dict[str, int] = {}
         """The number of partitions of each topic, from the last successful probe."""
 
     def send(self, sendings: Sequence[Sending], deadline: float) -> dict[UUID, str]:
-        """Send one round and wait for its reports: by message id, the error's name, empty where there is none.
+        """Send the records, and return the error name for each message id, or "" for success.
 
-        Returns by the deadline (monotonic seconds) and ``_GRACE``. A report that has not come by then
-        is a time-out, whatever becomes of the message.
+        ``deadline`` is a ``time.monotonic()`` value. If a delivery report has not arrived
+        ``_GRACE`` seconds after it, the message is reported as timed out, although it may still be
+        delivered.
         """
         reports: dict[UUID, str] = {}  # written in whichever thread polls
         for sending in sendings:
@@ -91,7 +101,10 @@ class Client:
         return {each.message_id: reports.get(each.message_id, "_TIMED_OUT") for each in sendings}
 
     def probe(self, seconds: float) -> str:
-        """Ask the brokers for their state. Empty: they answer; else the error's name."""
+        """Request the cluster's metadata.
+
+        Return an empty string on success, or the error's name.
+        """
         try:
             topics = self._producer.list_topics(timeout=seconds).topics
         except KafkaException as error:
@@ -99,12 +112,13 @@ class Client:
         self.partition_counts = {
             name: len(topic.partitions) for name, topic in topics.items() if topic.partitions
         }
-        self._producer.poll(0)  # What failed until now is no cause of a later outage.
+        # Discard earlier errors, which must not be blamed for a later outage.
+        self._producer.poll(0)
         self.handshakes.failure = ""
         return "_FATAL" if self.is_broken else ""
 
     def was_down_since(self, began: float) -> bool:
-        """Whether no broker could be reached at some time since then, in monotonic seconds."""
+        """Return whether all brokers were unreachable at any point since this monotonic time."""
         return self._down_at >= began
 
     def take_failed_partitions(self) -> dict[tuple[str, int], str]:
@@ -113,12 +127,15 @@ class Client:
         return dict(failed)  # another thread may still be adding to it
 
     def close(self) -> None:
-        """Let go of connections and threads. What is under way is given up."""
+        """Discard all records that have not been delivered yet, so the producer can be released."""
         self._producer.purge()
         self._producer.poll(0)
 
     def _produce(self, sending: Sending, reports: dict[UUID, str], deadline: float) -> None:
-        """Hand a record to the client, which reports on it later; or report why it was not taken."""
+        """Queue a record for sending.
+
+        If the producer refuses it, store the error in ``reports``.
+        """
 
         def report(error: KafkaError | None, record: Any) -> None:
             if error and (number := record.partition()) is not None:
@@ -137,7 +154,7 @@ class Client:
                     headers=list(sending.record.headers),
                     on_delivery=report,
                 )
-            except BufferError:  # its queue is full: the reports that make room are read here
+            except BufferError:  # the local queue is full, and polling frees space
                 if time.monotonic() > deadline:
                     reports[sending.message_id] = "_TIMED_OUT_QUEUE"
                     return
@@ -157,7 +174,10 @@ class Client:
 
 
 def error_name(error: KafkaException) -> str:
-    """The name of the error that an exception carries; its text may quote configuration."""
+    """Return the name of the exception's Kafka error.
+
+    The error's text is avoided because it may quote the configuration.
+    """
     carried = error.args[0] if error.args else None
     return carried.name() if isinstance(carried, KafkaError) else type(error).__name__
 

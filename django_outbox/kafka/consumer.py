@@ -1,8 +1,9 @@
-"""Receive events from Kafka: what ``manage.py outbox_consume`` runs where the publisher is Kafka's.
+"""The Kafka consumer that ``manage.py outbox_consume`` runs.
 
-A queue is a consumer group. One thread polls and handles; the client's own threads fetch and say that this process
-lives. An offset is stored after the commit of the effect, and the client commits what is stored every second, and
-before it gives a partition away. So a message may come again, which the inbox notices, and none is passed over.
+Each queue is a consumer group. One thread polls and runs the handlers, while the client's own
+threads fetch records and send heartbeats. An offset is stored after the handler's transaction
+commits. The client commits stored offsets every second and before it releases a partition. A
+message is therefore never skipped. It may be redelivered, and the inbox detects that.
 """
 
 from __future__ import annotations
@@ -72,42 +73,45 @@ from django_outbox.routing import matches
 
 logger = logging.getLogger("django_outbox.consumers.kafka")
 
-#: Seconds that one poll waits: also how soon a stop is noticed while idle.
+#: The timeout of one poll, in seconds. An idle consumer notices a stop request within this time.
 _POLL: Final = 0.5
-#: Seconds that an incomplete batch waits for more.
+#: Seconds to wait for more messages when a batch is not full.
 _LINGER: Final = 0.02
-#: Seconds after which the client is polled between two messages of a batch, so that the group can go on.
+#: During a batch, the client is polled at this interval in seconds, so that rebalances can proceed.
 _POLL_INTERVAL: Final = 5.0
-#: Seconds for the brokers to say which topics there are.
+#: Seconds to wait for the brokers to list their topics.
 _ANSWER_TIMEOUT: Final = 10.0
-#: Seconds for them to say whether they are there, while messages may be at hand.
+#: Seconds to wait for a connectivity probe. This is short because messages may be waiting.
 _PROBE_TIMEOUT: Final = 2.0
-#: What only a person can mend: a topic that is not there, or the permission to read it or to join the group.
+#: Errors that an operator must fix: a missing topic, or no permission to read it or join the group.
 _SETUP_ERRORS: Final = UNROUTABLE | {"GROUP_AUTHORIZATION_FAILED"}
-#: On dead letters without a value, which was too large to be copied: the record that has it.
+#: The header that points to the original record, if its value was too large for the dead letter.
 LEFT_AT: Final = f"{OWN_PREFIX}left-at"
-#: In place of a record that is no event, but says to log compaction that a key is gone.
+#: A placeholder for a tombstone record, which marks a key as deleted and is not an event.
 _NO_EVENT: Final = Message(id=UUID(int=0), topic="", body="null")
 
 
 @dataclass(eq=False, slots=True)
 class AssignedPartition:
-    """A partition while it is this process's to read."""
+    """A partition that is currently assigned to this process."""
 
     topic: str
     number: int
     proven: int = 0
-    """Messages handled here. The first may have ended the process that had the partition before, and so may
-    those of a batch that it had at work: batches begin small, and at most double."""
+    """The number of messages from this partition that this process has handled.
+
+    The first messages may have crashed the previous owner, so batches start small and at most
+    double.
+    """
     is_ours: bool = True
 
     def at(self, offset: int) -> TopicPartition:
-        """A place in it, as the client has it."""
+        """Return the client's ``TopicPartition`` for an offset in this partition."""
         return TopicPartition(self.topic, self.number, offset)
 
 
 class Delivery(NamedTuple):
-    """One record of a partition."""
+    """A received record, with its partition and offset."""
 
     partition: AssignedPartition
     offset: int
@@ -117,7 +121,7 @@ class Delivery(NamedTuple):
 
     @classmethod
     def of(cls, partition: AssignedPartition, polled: Polled) -> Delivery:
-        """The record, as the client hands it over."""
+        """Create a delivery from a message that the client's poll returned."""
         headers: Any = polled.headers()
         record = KafkaRecord(polled.key(), polled.value(), tuple(headers or ()))
         kind, timestamp = polled.timestamp()
@@ -131,12 +135,12 @@ class Delivery(NamedTuple):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the partition was taken away: who has it now gets the record as well."""
+        """Whether the partition was revoked, so that its new owner will receive the record too."""
         return not self.partition.is_ours
 
 
 class GroupReceiver(Receiver[Delivery]):
-    """Receives as a member of a consumer group."""
+    """Receives and handles messages as a member of a Kafka consumer group."""
 
     too_long = (
         "After {:g} s in one call Kafka gives the partitions of this process to others, who get the message"
@@ -163,7 +167,7 @@ class GroupReceiver(Receiver[Delivery]):
         self._producer: Client | None = None
         self._partitions: dict[tuple[str, int], AssignedPartition] = {}
         self._polled: deque[Delivery] = deque()
-        """Deliveries that are polled and not yet handled."""
+        """Deliveries that have been polled but not handled yet."""
         self._polled_at = 0.0
         self._has_received = False
         self._failures = 0
@@ -174,12 +178,12 @@ class GroupReceiver(Receiver[Delivery]):
 
     @property
     def source(self) -> str:
-        """The group and its topics."""
+        """The name of the consumer group, followed by its topics."""
         return f"{self._queue.name} ({', '.join(self._queue.topics)})"
 
     @counting_repeats()
     def run(self, stop: Stop) -> None:
-        """Receive until ``stop`` is set."""
+        """Receive and handle messages until ``stop`` is set."""
         self.stop = stop
         self.notice_lost_databases()
         while not stop.is_set:
@@ -202,11 +206,16 @@ class GroupReceiver(Receiver[Delivery]):
             self._producer.close()
 
     def _find_topics(self) -> None:
-        """Raise ``ImproperlyConfiguredOutbox`` where one does not exist, ``KafkaException`` in an outage."""
+        """Check that the queue's topics exist.
+
+        :raises ImproperlyConfiguredOutbox: If a topic is missing at startup.
+        :raises KafkaException: If the brokers are unreachable.
+        """
         try:
             existing = self._client.list_topics(timeout=_ANSWER_TIMEOUT).topics
         except KafkaException:
-            self._client.poll(0)  # Only now it tells why. It has subscribed to nothing yet.
+            # Polling reveals the cause. No record can be lost, because nothing is subscribed yet.
+            self._client.poll(0)
             raise
         needed = (*self._queue.topics, self._queue.dead_letter_queue)
         missing = [name for name in needed if name not in existing]
@@ -233,7 +242,11 @@ class GroupReceiver(Receiver[Delivery]):
                 self._probe()
 
     def _take(self, limit: int, timeout: float) -> list[Delivery]:
-        """The next deliveries, at most ``limit``, and of each partition no more than it has proven good for."""
+        """Return the next deliveries, up to about ``limit``.
+
+        Each partition contributes at most as many as this process has already handled from it, or
+        one at the start.
+        """
         if not self._polled:
             self._poll(timeout)
             if self._polled and limit > 1:
@@ -248,7 +261,7 @@ class GroupReceiver(Receiver[Delivery]):
         return taken
 
     def _poll(self, timeout: float) -> bool:
-        """Serve the group, and take a delivery where there is one."""
+        """Poll the client, buffer the record it returns, and return whether there was one."""
         self._polled_at = monotonic()
         polled = self._client.poll(timeout)
         return polled is not None and self._buffer([polled])
@@ -259,7 +272,10 @@ class GroupReceiver(Receiver[Delivery]):
         return bool(found)
 
     def _delivery(self, polled: Polled) -> Delivery | None:
-        """The record. Raises ``KafkaException`` for an error after which the client is of no use."""
+        """Convert a polled message to a delivery, or return None if it should be ignored.
+
+        :raises KafkaException: If the message is an error that makes the client unusable.
+        """
         if error := polled.error():
             self._handle_error(error)
             return None
@@ -268,14 +284,18 @@ class GroupReceiver(Receiver[Delivery]):
             return None
         return Delivery.of(partition, polled)
 
-    # What becomes of a delivery.
+    # Parsing and settling deliveries.
 
     def lane_of(self, delivery: Delivery) -> AssignedPartition:
-        """Its partition: the offset says that all before it is done."""
+        """Return the delivery's partition.
+
+        Its records are handled in order, because committing an offset marks all earlier records as
+        done.
+        """
         return delivery.partition
 
     def read(self, delivery: Delivery) -> Received[Delivery]:
-        """The message, and who takes it."""
+        """Parse a delivery, and return its message together with the matching consumers."""
         record, queue = delivery.record, self._queue
         refuse_too_large(record.value or b"")
         properties = properties_of(record, delivery.timestamp)
@@ -295,11 +315,14 @@ class GroupReceiver(Receiver[Delivery]):
         )
 
     def _is_bound_to(self, topic: str) -> bool:
-        """Whether the queue is for this topic: its Kafka topics may hold others as well."""
+        """Return whether this queue handles the event topic.
+
+        A Kafka topic can also contain events for other queues.
+        """
         return topic != "" and any(matches(pattern, topic) for pattern in self._queue.patterns)
 
     def dispose_unwanted(self, received: Received[Delivery]) -> None:
-        """Pass over what is for other groups."""
+        """Skip an event meant for other groups, and treat any other event as unhandled."""
         if self._is_bound_to(received.message.topic):
             super().dispose_unwanted(received)
         else:
@@ -312,7 +335,11 @@ class GroupReceiver(Receiver[Delivery]):
         return max(delay - passed, timedelta(0))
 
     def defer(self, received: Received[Delivery]) -> None:
-        """Wait in this topic as long as others do, and for the rest of the delay behind them."""
+        """Delay a retry that is not due yet.
+
+        The record first waits in its partition, up to the delay of its retry topic. If more time
+        remains, it is published to a retry topic again.
+        """
         delivery = received.delivery
         delay = still_to_wait(properties_of(delivery.record, None).headers)
         here = min(delay, self._longest[delivery.partition.topic]) - (
@@ -336,7 +363,10 @@ class GroupReceiver(Receiver[Delivery]):
         *,
         may_be_poison: bool = False,
     ) -> None:
-        """Store its offset, at once or when the brokers have a copy where it goes next."""
+        """Store the delivery's offset.
+
+        For a retry or a dead letter, do so only after the brokers have confirmed the copy.
+        """
         if not isinstance(disposition, Ack):
             reason = ""
             if isinstance(disposition, GiveUp):
@@ -346,7 +376,7 @@ class GroupReceiver(Receiver[Delivery]):
                 attempts = attempt - isinstance(disposition, Postpone)
                 sending = self._retry(delivery, disposition.delay, attempts, may_be_poison)
             error = self._send(sending)
-            if error in TOO_LARGE:  # it stays where it is, and the letter says where
+            if error in TOO_LARGE:  # write a dead letter that points to the original
                 reason = f"{disposition.reason}; too large to be copied: {delivery}"
                 sending = self._dead_letter(delivery, reason, with_value=False)
                 error = self._send(sending)
@@ -359,19 +389,24 @@ class GroupReceiver(Receiver[Delivery]):
             if reason:
                 log_given_up(_event_id(delivery), self._queue.name, reason)
         self._failures = 0
-        # Only a new inbox row shows that no process got further: a record that fails does so after every restart.
+        # Only a new inbox row proves that no earlier process got past this record. A failing record
+        # fails again after every restart.
         if isinstance(disposition, Ack) and disposition.processed is not Processed.DUPLICATE:
             delivery.partition.proven += 1
-        with suppress(KafkaException):  # the partition was taken away in between
+        with suppress(KafkaException):  # the partition was revoked in the meantime
             self._client.store_offsets(offsets=[delivery.partition.at(delivery.offset + 1)])
 
     def flush(self) -> None:
-        """Commit the stored offsets. If that of a retried record were lost, it would come back beside its copy."""
+        """Commit the stored offsets now.
+
+        If the offset of a retried record were lost, both the original and its copy would be
+        delivered.
+        """
         if monotonic() >= self._probe_at:
-            self._probe()  # one lost connection is no outage yet
+            self._probe()  # a single lost connection does not prove an outage
         if self._probe_at != inf:
             return  # in an outage each commit would block for session.timeout.ms
-        # It fails where none is stored, or the group has gone on without this process.
+        # The commit fails if no offset is stored, or if this process was removed from the group.
         with suppress(KafkaException):
             self._client.commit(asynchronous=False)
 
@@ -390,7 +425,7 @@ class GroupReceiver(Receiver[Delivery]):
         return Sending(uuid4(), wait.queue, copy_of(delivery, headers))
 
     def _send(self, sending: Sending) -> str:
-        """Publish one copy. The error's name; empty: the brokers have it."""
+        """Publish one copy. Return an empty string on success, or the error's name."""
         if self._producer is None:
             self._producer = Client(self._options)
         deadline = monotonic() + self._options.confirm_timeout
@@ -419,23 +454,26 @@ class GroupReceiver(Receiver[Delivery]):
     # Waiting. The member keeps polling, or the group would evict it.
 
     def wait(self, delivery: Delivery, delay: timedelta, go_on: Callable[[], object]) -> None:
-        """Have it wait in its place. Its partition is paused, and polling goes on."""
+        """Pause the delivery's partition until the delay has passed.
+
+        Polling continues meanwhile.
+        """
         super().wait(delivery, delay, go_on)
         with suppress(KafkaException):
             self._client.pause([delivery.partition.at(0)])
 
     def resume(self, delivery: Delivery) -> None:
-        """Have its partition delivered again."""
+        """Resume fetching records from the delivery's partition."""
         with suppress(KafkaException):
             self._client.resume([delivery.partition.at(0)])
 
     def sleep(self, seconds: float) -> bool:
-        """Poll while nothing can be handled. True: stop."""
+        """Wait with all partitions paused while still polling. Return whether to stop."""
         until = monotonic() + seconds
         self._pause(self._partitions.values())
         while True:
             left = until - monotonic()
-            if self._poll(min(max(left, 0.0), _POLL)):  # from a partition that is new here
+            if self._poll(min(max(left, 0.0), _POLL)):  # a record from a newly assigned partition
                 self._pause(self._partitions.values())
             if self.stop.is_set or left <= 0:
                 break
@@ -453,13 +491,13 @@ class GroupReceiver(Receiver[Delivery]):
         if self._partitions and monotonic() - self._polled_at > _POLL_INTERVAL:
             self.sleep(0)
 
-    # Called by the client while it is polled.
+    # Callbacks that the client calls during a poll.
 
     def _on_assign(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
         for each in partitions:
             found = AssignedPartition(each.topic, each.partition)
             self._partitions[each.topic, each.partition] = found
-        # The client keeps those paused that it had before and that were paused then.
+        # A reassigned partition stays paused if it was paused when this client last owned it.
         with suppress(KafkaException):
             client.resume(list(partitions))
         self._log_assignment()
@@ -470,7 +508,7 @@ class GroupReceiver(Receiver[Delivery]):
         self._log_assignment()
 
     def _forget(self, partitions: Iterable[AssignedPartition]) -> None:
-        """What is not settled comes again, here or elsewhere."""
+        """Forget revoked partitions. Their unsettled records are redelivered to the next owner."""
         for each in list(partitions):
             each.is_ours = False
             self.waiting.pop(each, None)
@@ -489,16 +527,17 @@ class GroupReceiver(Receiver[Delivery]):
         )
 
     def _on_error(self, error: KafkaError) -> None:
-        # That all brokers are down follows from a handshake that failed, and says less.
+        # Keep a handshake error, which is more informative than the "all brokers down" that follows
+        # it.
         if error.name() != "_ALL_BROKERS_DOWN" or self._last_error not in HANDSHAKE_ADVICE:
             self._last_error = error.name()
         if error.name() in BROKER_DOWN and self._probe_at == inf:
             self._probe_at = monotonic()
 
-    # Errors, and outages.
+    # Handling errors and outages.
 
     def _handle_error(self, error: KafkaError) -> None:
-        """Raise where the client is of no use any more, or where only a person can help."""
+        """Log the error, or raise if the client is unusable or an operator must fix the setup."""
         if error.name() in _SETUP_ERRORS and not self._has_received:
             raise ImproperlyConfiguredOutbox(self._advice(in_words(error.name())))
         if error.fatal() or error.name() in _SETUP_ERRORS:
@@ -518,7 +557,10 @@ class GroupReceiver(Receiver[Delivery]):
         )
 
     def _probe(self) -> None:
-        """Ask the brokers whether they are there. The client connects to them again by itself."""
+        """Check whether the brokers are reachable, and record the result.
+
+        The client reconnects automatically.
+        """
         try:
             self._client.list_topics(timeout=_PROBE_TIMEOUT)
         except KafkaException as error:
@@ -527,7 +569,7 @@ class GroupReceiver(Receiver[Delivery]):
             self._record_connected()
 
     def _record_outage(self, error: str) -> float:
-        """Count and log a failure to connect. Returns the seconds until the next attempt."""
+        """Count and log a connection failure, and return the seconds until the next attempt."""
         self._outages += 1
         delay = retry_delay(self._outages, outbox_settings().outage).total_seconds()
         errors = dict.fromkeys(in_words(each) for each in (error, self._last_error) if each)
@@ -549,7 +591,7 @@ class GroupReceiver(Receiver[Delivery]):
 def copy_of(
     delivery: Delivery, added: Mapping[str, str], *, with_value: bool = True
 ) -> KafkaRecord:
-    """A copy of a received record, with these headers in place of those that consumers had added."""
+    """Return a copy of a received record, replacing earlier retry headers with ``added``."""
     record = delivery.record
     first = {name: value for name, value in record.headers if name in (EXCHANGE, ROUTING_KEY)}
     first.setdefault(EXCHANGE, delivery.partition.topic.encode())
@@ -563,6 +605,6 @@ def copy_of(
 
 
 def _event_id(delivery: Delivery) -> str:
-    """The event's id, where a header has it; else where it is."""
+    """Return the event's id from its headers, or else the record's topic, partition and offset."""
     found = dict(delivery.record.headers).get(f"{PREFIX}id")
     return found.decode(errors="replace") if found else str(delivery)

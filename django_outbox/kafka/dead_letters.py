@@ -1,7 +1,7 @@
-"""The dead letters in Kafka's topics: looked at, put back to work, or discarded.
+"""List, requeue and discard the messages in Kafka's dead-letter topics.
 
-Kafka deletes no single record. So a letter that is done with has a note behind it in the same topic, a record that
-names its place, and whoever looks passes over both.
+Kafka cannot delete a single record. When a dead letter is requeued or discarded, a marker record
+with its partition and offset is appended to the same topic. Readers skip both records.
 """
 
 from __future__ import annotations
@@ -26,32 +26,34 @@ from django_outbox.kafka.publisher import BROKER_DOWN, PARTITION_DOWN, UNROUTABL
 from django_outbox.kafka.records import KafkaRecord, properties_of
 from django_outbox.publishers.broker import BrokerUnavailable
 
-#: On notes: partition and offset of the letter that is done with.
+#: The header of a marker record. It contains the partition and offset of the removed dead letter.
 DONE: Final = f"{OWN_PREFIX}done"
-#: Letters that are requeued or noted at a time.
+#: The number of dead letters that are requeued or discarded at a time.
 _PORTION: Final = 100
-#: Seconds in which the next record comes, and the connection is made.
+#: Seconds to wait for the connection and for the next record.
 _SILENCE: Final = 10.0
-#: The same where only a number is asked for, by pages and probes that should not wait.
+#: The timeout for counting, in seconds. It is short because web pages and health checks use it.
 _COUNT_TIMEOUT: Final = 2.0
-#: From so many records on they are not looked at to be counted: notes then count as well.
+#: A topic with more records than this is counted from its offsets instead of being read. That count
+#: includes markers and removed dead letters.
 _COUNTED: Final = 10_000
 
 
 @dataclass(slots=True)
 class _Topic:
-    """What a topic held when it was read to its end."""
+    """The result of scanning a dead-letter topic to its end."""
 
     ends: dict[int, int] = field(default_factory=dict)
-    """By partition, the offset behind its last record."""
+    """The offset after the last record of each partition."""
     letters: set[tuple[int, int]] = field(default_factory=set)
-    """Those that nobody has done with, as partition and offset."""
+    """The (partition, offset) of each dead letter that has not been requeued or discarded."""
 
 
 class KafkaDeadLetters:
-    """The dead-letter topics of one publisher's queues, and any other by its name.
+    """Gives access to the dead-letter topics of a publisher's queues, or to any topic by name.
 
-    Two who change the same letters at a time may both requeue one: its consumers notice.
+    If two processes requeue the same dead letter at the same time, it may be sent twice. The
+    consumer's inbox detects the duplicate.
     """
 
     def __init__(self, queues: Sequence[GroupQueue], options: KafkaOptions) -> None:
@@ -59,14 +61,17 @@ class KafkaDeadLetters:
         self._options = options
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """The dead-letter topics of these queues; a name that is no queue is a topic itself."""
+        """Return the dead-letter topics for these queues, or for all queues if none is given.
+
+        A name that is not a configured queue is treated as a dead-letter topic itself.
+        """
         return tuple(
             self._queues[name].dead_letter_queue if name in self._queues else name
             for name in names or self._queues
         )
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """How many letters wait in each topic."""
+        """Return the number of dead letters in each topic, or None for a missing topic."""
         numbers: dict[str, int | None] = dict.fromkeys(queues)
         for queue in queues:
             with self._reading(queue, _COUNT_TIMEOUT) as client:
@@ -84,7 +89,7 @@ class KafkaDeadLetters:
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Ask ``decide`` about each letter, and do what it says."""
+        """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly."""
         visit = Visit(total=0)
         with self._reading(queue, _SILENCE, visit) as client:
             partitions = _partitions(client, queue, _SILENCE)
@@ -120,7 +125,7 @@ class KafkaDeadLetters:
         producer: Client,
         visit: Visit,
     ) -> None:
-        """Publish copies of what is requeued, and note each letter that is done with."""
+        """Publish copies of the requeued dead letters, and write a marker for each one removed."""
         copies: dict[UUID, Sending] = {}
         done: list[tuple[Delivery, Decision]] = []
         waiting: dict[UUID, Delivery] = {}
@@ -190,13 +195,13 @@ class KafkaDeadLetters:
 
 
 def _partitions(client: Consumer, queue: str, timeout: float) -> tuple[int, ...]:
-    """The topic's partitions; none where there is no such topic."""
+    """Return the topic's partition numbers, or an empty tuple if the topic does not exist."""
     found = client.list_topics(queue, timeout=timeout).topics.get(queue)
     return () if found is None or found.error else tuple(found.partitions)
 
 
 def _scan(client: Consumer, queue: str, partitions: Sequence[int], timeout: float) -> _Topic:
-    """Which letters nobody has done with, and where the topic ends."""
+    """Read the whole topic, and return its remaining dead letters and its end offsets."""
     topic, done = _Topic(), set()
     for delivery in _records(client, queue, dict.fromkeys(partitions, -1), timeout, topic.ends):
         note = dict(delivery.record.headers).get(DONE)
@@ -216,9 +221,9 @@ def _records(
     timeout: float,
     found_ends: dict[int, int] | None = None,
 ) -> Iterator[Delivery]:
-    """Read each partition from its beginning to that offset, or to its end where that is negative.
+    """Yield each partition's records up to its offset in ``ends``, or all if that is negative.
 
-    Raises ``KafkaException`` where nothing comes for ``timeout`` seconds.
+    :raises KafkaException: If no record arrives for ``timeout`` seconds.
     """
     unread = dict(ends)
     found_ends = {} if found_ends is None else found_ends

@@ -1,14 +1,14 @@
-"""The options of a Kafka cluster, and the queues and topics that they describe.
+"""Parse the options of a Kafka publisher, and derive its queues and topics.
 
 A queue on Kafka is a consumer group, with topics of its own::
 
-    TOPICS, for all groups --> group "ledger" --given up--> ledger.dead
+    TOPICS, for all groups --> group "ledger" --rejected--> ledger.dead
                                   ^ |
-                                  | | only with RETRY_DELAYS, where order need not be kept
+                                  | | only with RETRY_DELAYS, which gives up ordering
                   after the delay | v
                               ledger.retry.10s       ledger.retry: dead letters that are requeued
 
-No client is loaded.
+This module does not import the client library.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _TOPICS_HINT: Final = (
     "Name one Kafka topic for all ('domain.events'), or a dict, topic pattern -> Kafka topic, of which"
     ' the first match counts: {"invoice.*": "invoices", "#": "others"}.'
 )
-#: What the publisher sets itself, and what would be lost if somebody else did.
+#: The client properties that CONFIG must not set, each with the reason.
 _OWN: Final = {
     "bootstrap.servers": "it is the option SERVERS",
     "metadata.broker.list": "it is the option SERVERS",
@@ -52,15 +52,16 @@ _OWN: Final = {
     "on_delivery": "the publisher reads the delivery reports",
     "logger": "the client's log goes to the logger django_outbox.publishers.kafka",
 }
-#: https://kafka.apache.org: letters, digits, dot, underscore and hyphen, at most 249.
+#: A valid Kafka topic name has at most 249 letters, digits, dots, underscores and hyphens.
 _KAFKA_TOPIC: Final = re.compile(r"[A-Za-z0-9._-]{1,249}\Z")
-#: What the topics around a queue have behind its name.
+#: The length of the longest suffix that is added to a queue's name to form a topic name.
 _LONGEST_SUFFIX: Final = len(".retry.86400s")
-#: Milliseconds after which the brokers take a silent consumer for dead: librdkafka's default.
+#: librdkafka's default time after which the brokers consider a silent consumer dead.
 _SESSION_MS: Final = 45_000
 #: The largest max.poll.interval.ms that librdkafka accepts.
 _DAY_MS: Final = 86_400_000
-#: A broker is there, and no connection came about: an outage that mostly a person has to end.
+#: Advice for errors that occur when a broker is reachable but the handshake fails. An operator
+#: usually has to fix these.
 HANDSHAKE_ADVICE: Final = {
     "_AUTHENTICATION": " (the login was refused: see the sasl.* properties of CONFIG)",
     "_SSL": " (TLS failed: see the certificates, and the ssl.* properties of CONFIG)",
@@ -69,20 +70,20 @@ HANDSHAKE_ADVICE: Final = {
 
 @dataclass(frozen=True, slots=True)
 class KafkaOptions:
-    """The options of one publisher, read."""
+    """The parsed options of one Kafka publisher."""
 
     servers: tuple[str, ...]
     topics: Mapping[str, str]
-    """Topic pattern -> Kafka topic, in order. Where events are, for both directions."""
+    """Maps event topic patterns to Kafka topics, in order, for both publishing and consuming."""
     config: Mapping[str, Any] = field(repr=False)
-    """Properties of librdkafka: TLS, SASL, compression, …"""
+    """Additional librdkafka properties, for example for TLS, SASL or compression."""
     confirm_timeout: float
-    """Seconds."""
+    """Seconds to wait for the brokers to confirm a message."""
     partitions: int | None = None
-    """Of topics that are made; None: as many as the brokers give them."""
+    """The number of partitions for new topics, or None to use the brokers' default."""
     replication_factor: int | None = None
     queues: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """As they were written: ``read_group`` reads them."""
+    """The unparsed options of each queue, which ``read_group`` parses."""
 
     @property
     def address(self) -> str:
@@ -90,37 +91,37 @@ class KafkaOptions:
         return " or ".join(self.servers)
 
     def topic_for(self, topic: str) -> str | None:
-        """The Kafka topic for an event's topic."""
+        """Return the Kafka topic for an event's topic, or None if no pattern matches."""
         for pattern, kafka_topic in self.topics.items():
             if matches(pattern, topic):
                 return kafka_topic
         return None
 
     def topics_with(self, patterns: Sequence[str]) -> tuple[str, ...]:
-        """The Kafka topics that may hold events of topics under these patterns."""
+        """Return the Kafka topics that may contain events matching these patterns."""
         found: dict[str, None] = {}
         for wanted in patterns:
             for pattern, kafka_topic in self.topics.items():
                 if overlap(pattern, wanted):
                     found[kafka_topic] = None
                 if pattern == "#" or ("#" not in wanted and matches(pattern, wanted)):
-                    break  # no event is left for those behind it
+                    break  # this pattern matches every wanted event, so later ones get none
         return tuple(found)
 
     def consumer_config(self, group: str, timeout: float) -> dict[str, Any]:
-        """The properties of a consumer. A call of a handler may take ``timeout`` seconds."""
+        """Return the client properties for a consumer whose handlers may run ``timeout`` seconds."""
         session_ms = self.config.get("session.timeout.ms", _SESSION_MS)
         config = {
             **self._connecting,
-            # What a new group finds there is for it, and so is what came while all of its offsets expired.
+            # A new group, or one whose offsets have expired, must also receive the existing events.
             "auto.offset.reset": "earliest",
             "auto.commit.interval.ms": 1000,
             "max.poll.interval.ms": min(max(int(timeout * 1000), int(session_ms)), _DAY_MS),
-            # Those who keep a partition go on with it while others are shared out.
+            # During a rebalance, members keep consuming the partitions that do not move.
             "partition.assignment.strategy": "cooperative-sticky",
             **self.config,
             "group.id": group,
-            "enable.auto.commit": True,  # of what was stored:
+            "enable.auto.commit": True,  # commits only the offsets that we store explicitly
             "enable.auto.offset.store": False,
         }
         if self.uses_consumer_protocol:  # the brokers assign the partitions
@@ -133,15 +134,16 @@ class KafkaOptions:
         return str(self.config.get("group.protocol")).lower() == "consumer"
 
     def producer_config(self) -> dict[str, Any]:
-        """The properties of a producer."""
+        """Return the client properties for a producer."""
         confirm_ms = int(self.confirm_timeout * 1000)
         return {
-            # As Java clients do it, so that a key has one partition whoever writes it.
+            # Use the partitioner of the Java clients, so that all producers put a key in the same
+            # partition.
             "partitioner": "murmur2_random",
             "linger.ms": 5,
-            # Not to wait for a topic that nobody makes until the message's own time is up.
+            # Report a missing topic well before the message itself times out.
             "topic.metadata.propagation.max.ms": confirm_ms // 4,
-            # Back after an outage well within the time of the next messages.
+            # After an outage, reconnect well before the next messages time out.
             "reconnect.backoff.max.ms": max(confirm_ms // 10, 100),
             **self._connecting,
             **self.config,
@@ -151,12 +153,12 @@ class KafkaOptions:
         }
 
     def admin_config(self) -> dict[str, Any]:
-        """The properties of an admin client."""
+        """Return the client properties for an admin client."""
         return {**self._connecting, **self.config}
 
     @property
     def _connecting(self) -> dict[str, Any]:
-        # An outage is one line of ours, not one for each attempt to connect.
+        # We log an outage once, so suppress the client's log line for each connection attempt.
         return {"bootstrap.servers": ",".join(self.servers), "log_level": 2}
 
 
@@ -173,14 +175,14 @@ def properties(config: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
 
 
 def where(alias: str) -> str:
-    """The place of a publisher in the settings."""
+    """Return the name of the publisher's setting, for use in error messages."""
     return f"OUTBOX['PUBLISHERS'][{alias!r}]"
 
 
 def read_options(
     alias: str, options: Mapping[str, Any]
 ) -> tuple[KafkaOptions | None, list[Problem]]:
-    """The options in force, or None and all that is wrong with them as (problem, hint)."""
+    """Return the parsed options, or None if any is invalid, and a list of (problem, hint) pairs."""
     reader = SettingsReader(options, where(alias))
     nothing: Mapping[str, Any] = {}
     read = KafkaOptions(
@@ -199,7 +201,10 @@ def read_options(
 
 
 def valid_options(alias: str, options: Mapping[str, Any]) -> KafkaOptions:
-    """The options in force. Raises ``ImproperlyConfiguredOutbox`` naming every one that is wrong."""
+    """Return the parsed options.
+
+    Raise ``ImproperlyConfiguredOutbox``, naming every invalid option, if there are errors.
+    """
     read, problems = read_options(alias, options)
     if read is None:
         raise settings_error(problems)
@@ -252,19 +257,20 @@ def _queue_name(value: Any) -> str:
     return name
 
 
-# Queues, and their topics.
+# Queues and their topics.
 
-#: Letters wait for a person. Kafka deletes after seven days unless it is told otherwise.
+#: Dead letters must be kept until someone handles them, but Kafka's default retention is seven
+#: days.
 _FOR_EVER: Final = {"retention.ms": "-1", "retention.bytes": "-1", "cleanup.policy": "delete"}
 
 
 @dataclass(frozen=True, slots=True)
 class KafkaTopic:
-    """A topic that should exist."""
+    """A Kafka topic that ``outbox_topology`` should create."""
 
     name: str
     partitions: int | None = None
-    """None: as many as the brokers give it."""
+    """The number of partitions, or None to use the brokers' default."""
     config: Mapping[str, str] = field(default_factory=dict)
     max_message_bytes: int | None = None
     """The size limit to create it with. An existing topic with another limit is not a conflict."""
@@ -275,31 +281,31 @@ class KafkaTopic:
 
 @dataclass(frozen=True, slots=True)
 class GroupQueue(ConsumedQueue):
-    """A consumer group, and the topics that belong to it alone."""
+    """A queue on Kafka: a consumer group with its own retry and dead-letter topics."""
 
     events: tuple[str, ...] = ()
-    """The Kafka topics that it shares with other groups."""
+    """The Kafka topics with events, which this group shares with other groups."""
 
     @property
     def is_ordered(self) -> bool:
-        """Unless there are topics to wait in, a message that fails waits in its place."""
+        """Whether a failed message pauses its partition, which it does without retry topics."""
         return not self.retry_delays
 
     @property
     def entrance(self) -> str:
-        """The topic by which a message gets to this group and no other."""
+        """The name of the topic that delivers a message only to this group."""
         return f"{self.name}.retry"
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """All that the group reads."""
+        """The names of all Kafka topics that the group reads."""
         return (*self.events, self.entrance, *(name for _, name in self.wait_queues))
 
 
 def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
-    """The queue of this name; one that is not configured is for all consumers.
+    """Return the queue with this name. A queue that is not configured serves all consumers.
 
-    Raises ``ImproperlyConfiguredOutbox`` where its options are wrong.
+    :raises ImproperlyConfiguredOutbox: If the queue's options are invalid.
     """
     queue, problems = read_group(alias, options, name)
     if problems:
@@ -308,7 +314,7 @@ def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
 
 
 def read_group(alias: str, options: KafkaOptions, name: str) -> tuple[GroupQueue, list[Problem]]:
-    """The queue, and all that is wrong with its options as (problem, hint)."""
+    """Parse a queue's options, and return the queue and a list of (problem, hint) pairs."""
     reader = SettingsReader(options.queues.get(name, {}), f"{where(alias)}['QUEUES'][{name!r}]")
     read = read_queue(name, reader, ())
     reader.find_unknown()
@@ -327,7 +333,10 @@ def read_group(alias: str, options: KafkaOptions, name: str) -> tuple[GroupQueue
 
 
 def topics_of(alias: str, options: KafkaOptions) -> Iterator[KafkaTopic]:
-    """Every topic that publishing and receiving need. Raises ``ImproperlyConfiguredOutbox``."""
+    """Yield every Kafka topic that the publisher and its queues need.
+
+    :raises ImproperlyConfiguredOutbox: If a queue's options are invalid.
+    """
     for name in dict.fromkeys(options.topics.values()):
         yield KafkaTopic(name, options.partitions)
     for each in options.queues:

@@ -1,4 +1,4 @@
-"""Publish to Kafka: an idempotent producer, the aggregate id as the key, delivery reports as receipts."""
+"""Publish to Kafka with an idempotent producer, using the aggregate id as the record key."""
 
 from __future__ import annotations
 
@@ -29,13 +29,11 @@ from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 if TYPE_CHECKING:
     from django_outbox.kafka.client import Client, Sending
 
-# What an error of the client means for the message that it came for. Errors go by their names; any other one
-# is a failed attempt.
-#
-# Names: https://docs.confluent.io/platform/current/clients/librdkafka/html/rdkafka_8h.html; those that
-# begin with an underscore are the client's own, the others the broker's.
+# The sets below classify delivery errors by name. Any error that is not listed counts as a failed
+# attempt. Names that begin with an underscore come from the client, and the others from the broker.
+# See https://docs.confluent.io/platform/current/clients/librdkafka/html/rdkafka_8h.html
 
-#: There is no such topic, or no permission to write to it.
+#: The topic does not exist, or the user may not write to it.
 UNROUTABLE: Final = frozenset(
     {
         "TOPIC_AUTHORIZATION_FAILED",
@@ -44,9 +42,9 @@ UNROUTABLE: Final = frozenset(
         "_UNKNOWN_TOPIC",
     }
 )
-#: The message, or the batch that the client had put it into.
+#: The message is too large, or the batch into which the client put it is.
 TOO_LARGE: Final = frozenset({"INVALID_MSG_SIZE", "MSG_SIZE_TOO_LARGE", "RECORD_LIST_TOO_LARGE"})
-#: The message cannot be delivered as things stand.
+#: The message cannot be delivered with the current configuration.
 REJECTED: Final = (
     UNROUTABLE
     | TOO_LARGE
@@ -74,7 +72,7 @@ BROKER_DOWN: Final = frozenset(
         "_UNSUPPORTED_FEATURE",
     }
 )
-#: Its time was up: the broker itself has to be asked whether it is there.
+#: The message timed out. Only a probe can tell whether the brokers are down.
 TIMED_OUT: Final = frozenset(
     {"_MSG_TIMED_OUT", "_PURGE_INFLIGHT", "_PURGE_QUEUE", "_TIMED_OUT", "_TIMED_OUT_QUEUE"}
 )
@@ -104,14 +102,16 @@ _STALE_PRODUCER: Final = frozenset(
         "_FENCED",
     }
 )
-#: After these a producer's sequence numbers and the broker's may differ: the next round has a new producer.
+#: After these errors, the producer's sequence numbers may differ from the broker's, so the producer
+#: is replaced.
 ENDS_PRODUCER: Final = TIMED_OUT | _STALE_PRODUCER | {"_FATAL"}
 
 
 def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
-    """The receipt for a delivery report: the name of its error, empty where there was none.
+    """Return the receipt for a delivery report.
 
-    ``is_down`` says whether the whole cluster is down, and not only the message's partition.
+    ``error`` is the error's name, or an empty string for success. ``is_down`` says whether the
+    whole cluster is down, and not only the message's partition.
     """
     if not error:
         return Receipt(message_id, Outcome.CONFIRMED)
@@ -129,12 +129,12 @@ def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
 
 
 def in_words(error: str) -> str:
-    """The error's name as people read it."""
+    """Return a readable description of a Kafka error name."""
     side = "client" if error.startswith("_") else "broker"
     return f"the {side} says {error.removeprefix('_')}{HANDSHAKE_ADVICE.get(error, '')}"
 
 
-#: Seconds for the answer to a probe, at most.
+#: The maximum number of seconds to wait for the answer to a probe.
 _PROBE_TIMEOUT: Final = 5.0
 _NO_TOPIC: Final = "no pattern of the publisher's TOPICS matches the topic"
 _NO_TIME: Final = (
@@ -148,13 +148,18 @@ _INSTALL: Final = "pip install 'django-transactional-outbox[kafka]'"
 
 
 class KafkaPublisher:
-    """The publisher for Kafka. Options: docs/howto/kafka.md."""
+    """Publishes outbox messages to Kafka. Its options are described in docs/howto/kafka.md."""
 
     supports_concurrent_publish: ClassVar[bool] = True
     outbox_broker: ClassVar[str] = "django_outbox.kafka.broker.KafkaBroker"
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
-        """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""
+        """Create the publisher without connecting to the brokers.
+
+        :param alias: The publisher's key in ``OUTBOX["PUBLISHERS"]``.
+        :param options: The publisher's options.
+        :raises ImproperlyConfiguredOutbox: If options are invalid. The error names all of them.
+        """
         self._alias = alias
         self._options = valid_options(alias, options)
         self._lock = threading.Lock()
@@ -164,11 +169,14 @@ class KafkaPublisher:
 
     @property
     def longest_publish(self) -> timedelta:
-        """``CONFIRM_TIMEOUT`` and 6 s: 26 s unless configured otherwise."""
+        """The maximum duration of ``publish``: ``CONFIRM_TIMEOUT`` + 6 s, or 26 s by default."""
         return timedelta(seconds=self._options.confirm_timeout + _PROBE_TIMEOUT + 1)
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send one round and wait for the delivery report of each message; raises nothing."""
+        """Send a batch of messages, wait for the delivery reports, and return a receipt for each.
+
+        Failures are reported in the receipts and never raised.
+        """
         try:
             client = self._open_client()
         except Exception as error:  # the library is missing, or refuses its configuration
@@ -184,7 +192,7 @@ class KafkaPublisher:
             return unexpected_error(self._alias, error, messages)
 
     def probe(self) -> str:
-        """Ask the brokers whether they answer. Empty: yes; else the reason."""
+        """Return an empty string if the brokers are reachable, and otherwise the reason."""
         try:
             client = self._open_client()
         except Exception as error:
@@ -195,7 +203,7 @@ class KafkaPublisher:
         return answer and in_words(answer)
 
     def close(self) -> None:
-        """Let go of connections. The publisher can be used again afterwards."""
+        """Close the connections. The publisher reconnects if it is used again."""
         with self._lock:
             client, self._client = self._client, None
         if client is not None:
@@ -203,7 +211,7 @@ class KafkaPublisher:
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
-        """What is wrong with these options, as (problem, hint)."""
+        """Validate the options, and return a (problem, hint) pair for each error."""
         read, problems = read_options(alias, options)
         if read is not None:
             problems += [each for name in read.queues for each in read_group(alias, read, name)[1]]
@@ -249,7 +257,8 @@ class KafkaPublisher:
         errors = client.send(sendings, deadline)
         receipts: list[Receipt] = []
         if len(sendings) > 1:
-            # Brokers judge the batch that the client made of several: alone, each shows what it is.
+            # The size limit applies to the client's whole batch, so resend each message alone to
+            # find the oversized ones.
             for sending in sendings:
                 if errors[sending.message_id] not in TOO_LARGE:
                     continue
@@ -321,14 +330,14 @@ class KafkaPublisher:
             return self._client
 
     def _forget(self, client: Client) -> None:
-        """The next round makes a new one."""
+        """Drop this client, so that the next publish creates a new one."""
         with self._lock:
             if self._client is client:
                 self._client = None
 
     def _reset_after_fork(self) -> None:
-        # The client's threads are the parent's, and whoever held the lock is gone. To end the client
-        # would be to wait for those threads.
+        # The client's threads, and any thread that held the lock, exist only in the parent process.
+        # Keep a reference to the client, because destroying it would wait for those threads.
         self._lock = threading.Lock()
         self._down = DownPartitions(self._options, self._probe_timeout)
         _inherited_clients.append(self._client)

@@ -1,8 +1,8 @@
-"""A message as a Kafka record, written and read. Pure: no client is loaded.
+"""Convert messages to and from Kafka records, without importing a client library.
 
-Format: the binary content mode of the CloudEvents Kafka protocol binding 1.0.2: every attribute is a header
-``ce_…``, the value is the payload's JSON as it is stored, and the key is the partition key. The structured mode is
-read as well.
+The format is the binary content mode of the CloudEvents Kafka protocol binding 1.0.2. Each
+attribute is a header with the prefix ``ce_``, the value is the stored JSON payload, and the key is
+the partition key. Records in structured mode can also be read.
 """
 
 from __future__ import annotations
@@ -30,24 +30,24 @@ _ATTRIBUTES: Final = tuple(prefix.lower() for prefix in PREFIXES)
 _STRUCTURED: Final = min(STRUCTURED_CONTENT_TYPES, key=len)
 _NUMBERS: Final = frozenset({ATTEMPTS, STILL_TO_WAIT})
 _NUMBER: Final = re.compile("[0-9]{1,19}")
-#: What Confluent's serializers begin with; the id of a schema in four bytes follows.
+#: The first byte that Confluent's serializers write. It is followed by a four-byte schema id.
 _MAGIC: Final = 0
 _PREAMBLE: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
 class KafkaRecord:
-    """What a producer takes, and a consumer gets."""
+    """The key, value and headers of a Kafka record."""
 
     key: bytes | None = field(repr=False)
-    """The aggregate id: one aggregate's records share a partition, and so keep their order."""
+    """The aggregate id. Records with the same key share a partition, which keeps them in order."""
     value: bytes | None = field(repr=False)
     headers: tuple[tuple[str, bytes | None], ...] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class RecordProperties:
-    """A record's headers under the names that AMQP has for such things (``amqp.ReceivedProperties``)."""
+    """A Kafka record's metadata, presented as ``amqp.ReceivedProperties``."""
 
     headers: Mapping[str, str | int | bytes | None] = field(repr=False)
     content_type: str | int | bytes | None
@@ -61,15 +61,17 @@ class RecordProperties:
 
     @property
     def is_event(self) -> bool:
-        """Whether there are attributes of a CloudEvent among the headers."""
+        """Whether the headers include any CloudEvents attribute."""
         return any(name.lower().startswith(_ATTRIBUTES) for name in self.headers)
 
 
 def to_kafka(message: Message) -> KafkaRecord:
-    """The record that carries the message.
+    """Return the Kafka record for a message.
 
-    A caller's own header that would pass for an attribute or for the content type is left out; null
-    is an empty value, as some clients know no other. Raises ``UnicodeEncodeError`` for a lone surrogate.
+    Custom headers that could be mistaken for an attribute or the content type are omitted. A header
+    value of None is sent as an empty value, because some clients do not support null.
+
+    :raises UnicodeEncodeError: If the message contains an unpaired surrogate.
     """
     headers = {CONTENT_TYPE: JSON_CONTENT_TYPE.encode()}
     for name, value in message.headers.items():
@@ -82,7 +84,10 @@ def to_kafka(message: Message) -> KafkaRecord:
 
 
 def from_kafka(record: KafkaRecord, properties: RecordProperties, *, attempt: int = 1) -> Message:
-    """The message that was received. Raises ``MalformedMessage`` naming the part that is wrong."""
+    """Build a ``Message`` from a received Kafka record.
+
+    :raises MalformedMessage: If a part of the record is invalid. The error names that part.
+    """
     value = record.value or b""
     if len(value) >= _PREAMBLE and value[0] == _MAGIC:
         schema = int.from_bytes(value[1:_PREAMBLE], "big")
@@ -93,20 +98,23 @@ def from_kafka(record: KafkaRecord, properties: RecordProperties, *, attempt: in
         )
     message = from_amqp(properties, value, attempt=attempt)
     if f"{PREFIX}{PACKED_HEADERS}" in properties.headers:
-        # Packed, values have types; a record's own are text.
+        # Headers packed by Debezium have JSON types. Convert them to text like other Kafka headers.
         own = {name: _header_text(each) for name, each in message.headers.items()}
         message = replace(message, headers=own)
     return message
 
 
 def properties_of(record: KafkaRecord, timestamp: int | None) -> RecordProperties:
-    """The record's headers, decoded. Of several with one name the last counts, as Kafka's clients have it."""
+    """Decode the record's headers.
+
+    If a name occurs more than once, the last value wins, as in Kafka's own clients.
+    """
     headers = dict(_decoded(record.headers))
     found = RecordProperties(
         headers, headers.pop(CONTENT_TYPE, None), headers.pop(_ENCODING, None), timestamp
     )
     if found.content_type is None and not found.is_event:
-        # Some producers cannot write headers: then all of an event is in the value.
+        # Some producers cannot write headers, so assume that the value is a structured CloudEvent.
         return RecordProperties(headers, _STRUCTURED, found.content_encoding, timestamp)
     return found
 

@@ -1,4 +1,4 @@
-"""Make Kafka topics exist, and compare those that do. Nothing that exists is changed."""
+"""Create missing Kafka topics, and compare existing ones with the settings without changing them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_outbox.kafka.options import KafkaOptions, KafkaTopic
 from django_outbox.kafka.publisher import BROKER_DOWN, TIMED_OUT, in_words
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
-#: Seconds for each answer.
+#: The timeout in seconds for each request to the brokers.
 _TIMEOUT: Final = 10.0
 _SIZE_LIMIT: Final = "max.message.bytes"
 
@@ -27,7 +27,10 @@ _SIZE_LIMIT: Final = "max.message.bytes"
 def declare(
     topics: Iterable[KafkaTopic], options: KafkaOptions, *, dry_run: bool = False
 ) -> Iterator[Finding[KafkaTopic]]:
-    """Make what is missing, compare what exists, and yield what came of it. Raises ``BrokerUnavailable``."""
+    """Create the missing topics, compare the existing ones, and yield the result for each.
+
+    :raises BrokerUnavailable: If Kafka is unreachable.
+    """
     with _admin(options) as admin:
         existing = {
             name: len(found.partitions)
@@ -97,7 +100,7 @@ def _difference(admin: AdminClient, topic: KafkaTopic, partitions: int) -> str:
 
 
 def _create(admin: AdminClient, topic: KafkaTopic, replication_factor: int | None) -> str:
-    """Make the topic. Why the brokers refuse it; empty: it is there."""
+    """Create the topic. Return an empty string if it now exists, or else the brokers' reason."""
     config = dict(topic.config)
     if topic.max_message_bytes:
         config[_SIZE_LIMIT] = str(topic.max_message_bytes)

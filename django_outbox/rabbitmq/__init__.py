@@ -1,4 +1,4 @@
-"""All that knows RabbitMQ: connections, publishing, receiving, retries and dead letters, topology."""
+"""RabbitMQ support: connections, publishing, consuming, retries, dead letters and topology."""
 
 import logging
 from collections.abc import Iterator
@@ -7,10 +7,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def quiet_pika() -> Iterator[None]:
-    """Silence the logger of pika, unless the project has configured it.
+    """Silence pika's logger, unless the project has configured it.
 
-    pika reports each failed attempt to connect, and each connection that is closed here, in lines of ``ERROR``.
-    The caller reports these itself. Also a decorator.
+    pika logs errors for every failed connection attempt and every connection that we close. The
+    caller reports these events itself. Use this as a context manager or as a decorator.
     """
     logger = logging.getLogger("pika")
     # pika has a NullHandler of its own.

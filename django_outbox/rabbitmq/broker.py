@@ -1,4 +1,4 @@
-"""RabbitMQ as commands, checks and the admin use it: the contract of publishers/broker.py."""
+"""The ``Broker`` implementation through which commands, checks and the admin use RabbitMQ."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ _NOT_ASKED = (
 
 
 class RabbitMQBroker(Broker):
-    """The broker of ``OUTBOX["TOPOLOGY"]``; with an alias, reached as that publisher connects."""
+    """The RabbitMQ broker that ``OUTBOX["TOPOLOGY"]`` describes.
+
+    If an alias is given, the connection options of that publisher are used.
+    """
 
     conflict_hint = (
         "What exists cannot be changed: empty and delete it, or give the new one another name."
@@ -45,16 +48,16 @@ class RabbitMQBroker(Broker):
 
     @property
     def is_configured(self) -> bool:
-        """Whether the settings have a URL for it."""
+        """Whether the settings contain a URL for this broker."""
         return "URL" in connection_settings(self.alias)[0]
 
     @property
     def address(self) -> str:
-        """The hosts of its URLs."""
+        """The broker's hosts and ports, for use in messages."""
         return " or ".join(map(str, configured_connection(self.alias).addresses))
 
     def queues(self) -> Sequence[WorkQueue]:
-        """The work queues."""
+        """Return the configured queues that consumers read."""
         return topology(self.alias).queues
 
     def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
@@ -63,7 +66,7 @@ class RabbitMQBroker(Broker):
         return declare(topology(self.alias), connection, dry_run=dry_run)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """The bindings of the settings, or those that the management API lists."""
+        """Return the bindings from the settings, or from the management API if it is to be asked."""
         planned, caveat = topology(self.alias), ""
         if ask_broker and planned.management_url:
             bindings = read_bindings(planned.management_url, configured_connection(self.alias))
@@ -90,17 +93,20 @@ class RabbitMQBroker(Broker):
         prefetch: int,
         on_turn: Callable[[], object],
     ) -> QueueConsumer:
-        """One subscription to all of the queues."""
+        """Return a receiver that consumes all the given queues over one connection."""
         options = read_consumer_options(queues, consumers, prefetch, publisher=self.alias)
         return QueueConsumer(options, on_turn)
 
     def dead_letters(self) -> RabbitMQDeadLetters:
-        """The dead-letter queues."""
+        """Return the object that lists, requeues and discards dead letters."""
         return RabbitMQDeadLetters(topology(self.alias), configured_connection(self.alias))
 
     @contextmanager
     def destination(self, consumer: str, queue: str) -> Iterator[Destination]:
-        """The consumer's queue, over a connection that ends with the block."""
+        """Yield a destination that publishes directly to the consumer's queue.
+
+        Its connection is closed when the ``with`` block ends.
+        """
         work_queue, patterns = _queue_of(topology(self.alias), consumer, queue)
         timeout = outbox_settings().confirm_timeout.total_seconds()
         publisher = QueuePublisher(work_queue, configured_connection(self.alias), timeout)
@@ -110,7 +116,7 @@ class RabbitMQBroker(Broker):
             )
 
     def connector_target(self, routes: Routes) -> ConnectorTarget:
-        """The publisher's exchange, at its first address."""
+        """Return the Debezium settings for publishing to this publisher's exchange and first host."""
         read, problems = read_options(self.alias, outbox_settings().publishers[self.alias].options)
         if problems:
             raise settings_error(problems)
@@ -132,11 +138,11 @@ class RabbitMQBroker(Broker):
         return ConnectorTarget("ce-", {}, sink)
 
 
-# Where bindings lead.
+# Following bindings from exchanges to queues.
 
 
 def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> dict[str, str]:
-    """The topics that are published to an exchange at which no queue is bound for them."""
+    """Return an explanation for each published topic that no queue is bound for."""
     found = {}
     for topic, alias in published.items():
         options = outbox_settings().publishers[alias].options
@@ -151,7 +157,7 @@ def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> di
 
 
 def _bound_queues(planned: Topology, bindings: Sequence[Binding]) -> list[WorkQueue]:
-    """Every queue behind the exchange, with the patterns that the bindings have."""
+    """Return every queue that the exchange routes to, with the patterns of its bindings."""
     keys: dict[str, set[str]] = {}
     for name, key in _queues_behind(planned.exchange, bindings):
         keys.setdefault(planned.work_queue(name).name, set()).add(key)
@@ -164,7 +170,7 @@ def _bound_queues(planned: Topology, bindings: Sequence[Binding]) -> list[WorkQu
 def _queues_behind(
     exchange: str, bindings: Sequence[Binding], passed: frozenset[str] = frozenset()
 ) -> Iterator[tuple[str, str]]:
-    """Queues and the key by which the exchange leads there, also by way of other exchanges."""
+    """Yield (queue, binding key) for each queue the exchange routes to, even indirectly."""
     for binding in bindings:
         if binding.source != exchange:
             continue
@@ -175,11 +181,11 @@ def _queues_behind(
             yield from ((queue, binding.key) for queue, _ in behind)
 
 
-# Which queue is a consumer's.
+# Finding the queue of a consumer.
 
 
 def _queue_of(known: Topology, name: str, queue: str) -> tuple[WorkQueue, tuple[str, ...]]:
-    """The queue, and the patterns of the topics that go there."""
+    """Return the consumer's queue and the topic patterns that should be sent to it."""
     patterns = consumer_named(name).patterns if is_registered(name) else ()
     named = known.work_queue(queue) if queue else known.queue_of(name)
     if named is not None:
@@ -206,5 +212,5 @@ def _queue_of(known: Topology, name: str, queue: str) -> tuple[WorkQueue, tuple[
 
 
 def _covers(queue: WorkQueue, patterns: tuple[str, ...]) -> bool:
-    # A pattern is read as if it were a topic: 'invoice.*' is covered by itself and by '#'.
+    # Each pattern is matched as if it were a topic, so 'invoice.*' is covered by itself and by '#'.
     return all(any(matches(bound, pattern) for bound in queue.patterns) for pattern in patterns)

@@ -1,4 +1,7 @@
-"""System checks of ``OUTBOX["TOPOLOGY"]``. Every process imports this module, so importing it loads no pika."""
+"""System checks for ``OUTBOX["TOPOLOGY"]``.
+
+Every process imports this module, so it must not import pika at module level.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ DEAD_LETTER_ARGUMENT: Final = "x-dead-letter-exchange"
 
 
 def valid_topology() -> Topology | None:
-    """The configured topology; None where it is wrong, which ``check_topology`` reports."""
+    """Return the configured topology, or None if it is invalid.
+
+    ``check_topology`` reports the errors.
+    """
     from django_outbox.rabbitmq.topology import topology
 
     try:
@@ -28,7 +34,7 @@ def valid_topology() -> Topology | None:
 
 
 def check_partitions(**kwargs: Any) -> Iterator[CheckMessage]:
-    """An aggregate keeps its partition when RabbitMQ restarts."""
+    """Warn about queues whose aggregates can change partition when RabbitMQ restarts."""
     if outbox_settings().topology and (planned := valid_topology()):
         for queue in planned.queues:
             if queue.is_ordered and not queue.has_buckets:
@@ -36,7 +42,10 @@ def check_partitions(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Each work queue has a dead-letter exchange, as the settings describe it: the broker is not asked."""
+    """Warn about configured queues without a dead-letter exchange.
+
+    Only the settings are inspected, not the broker.
+    """
     if planned := valid_topology():
         for queue in planned.queues:
             if not planned.arguments_of(queue)[DEAD_LETTER_ARGUMENT]:

@@ -46,21 +46,21 @@ def is_connect_timeout(error: BaseException) -> bool:
     return "Timeout" in type(error).__name__
 
 
-# The socket's stream, between pika's connection and pika's transport (plain or TLS). pika makes a system call
-# for every frame, three for a small message, and gives up the connection over a header that it does not
-# understand: docs/decisions/rabbitmq.md.
+# The classes below sit between pika's connection and its plain or TLS transport. They exist because
+# pika makes one system call per frame (three for a small message), and drops the connection when it
+# cannot parse a header. See docs/decisions/rabbitmq.md.
 
-#: pika's transport copies the rest of a piece after each partial send: pieces must stay small.
+#: Writes are kept small, because pika's transport copies the remainder after each partial send.
 _PIECE_BYTES: Final = 64 * 1024
 
 
 class IOServices(SelectorIOServicesAdapter):
-    """pika's I/O services, with a ``_Stream`` in each connection."""
+    """A version of pika's I/O services that inserts a ``_Stream`` into each connection."""
 
     def __init__(self, loop: IOLoop, on_delivery: Callable[[RawDelivery], object] | None) -> None:
         super().__init__(loop)
         self.stream: _Stream | None = None
-        """The newest one."""
+        """The stream of the most recent connection."""
         self._on_delivery = on_delivery
 
     def create_streaming_connection(
@@ -71,7 +71,10 @@ class IOServices(SelectorIOServicesAdapter):
         ssl_context: ssl.SSLContext | None = None,
         server_hostname: str | None = None,
     ) -> AbstractIOReference:
-        """As pika's own. On success ``on_done`` gets (transport, protocol)."""
+        """Create a connection as pika does, but through a ``_Stream``.
+
+        On success, ``on_done`` receives (transport, protocol).
+        """
 
         def make_stream() -> _Stream:
             reader = DeliveryReader(self._on_delivery) if self._on_delivery else None
@@ -87,9 +90,10 @@ class IOServices(SelectorIOServicesAdapter):
 
 
 class _Stream(AbstractStreamProtocol, AbstractStreamTransport):
-    """A transport to pika's connection, and a protocol to pika's transport.
+    """An adapter that sits between pika's connection and pika's transport.
 
-    What is written in one turn of the loop goes out together; deliveries are taken out of what is received.
+    It combines all writes from one event loop iteration, and extracts message deliveries from the
+    received data before pika parses it.
     """
 
     def __init__(
@@ -116,7 +120,8 @@ class _Stream(AbstractStreamProtocol, AbstractStreamTransport):
 
     def connection_lost(self, error: BaseException | None) -> None:
         self._transport = None
-        # pika takes None for an end of its own making, and asserts that it knows the reason.
+        # If the error is None, pika assumes that it closed the connection itself and asserts that
+        # it knows why.
         self.protocol.connection_lost(error or self._cut)
 
     def write(self, data: bytes) -> None:
@@ -143,7 +148,7 @@ class _Stream(AbstractStreamProtocol, AbstractStreamTransport):
         return self.protocol
 
     def cut(self) -> None:
-        """Abort for a reason of this process; pika is told as of any lost connection."""
+        """Abort the connection, and report it to pika as a lost connection."""
         self._cut = ConnectionAbortedError("cut by this process")
         self.abort()
 

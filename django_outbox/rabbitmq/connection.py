@@ -1,7 +1,8 @@
-"""One connection to RabbitMQ: connected, served and closed by an I/O thread of its own, once.
+"""A single-use connection to RabbitMQ that runs in its own I/O thread.
 
-Publishing, receiving and declaring are subclasses. The thread serves heartbeats while nothing is sent and
-while a handler is at work. Every step has a time-out, and at the end ``on_closed`` is called, whatever happened.
+Subclasses publish, consume and declare. The thread answers heartbeats even while the connection is
+idle or a handler is running. Every step has a timeout, and ``on_closed`` is always called at the
+end.
 """
 
 from __future__ import annotations
@@ -29,29 +30,30 @@ from django_outbox.rabbitmq.options import ConnectionOptions, host_and_port
 
 logger = logging.getLogger("django_outbox.brokers.rabbitmq")
 
-#: Seconds for a goodbye in good order; then the connection is cut.
+#: Seconds allowed for closing the connection cleanly before it is aborted.
 CLOSE_TIMEOUT: Final = 3.0
-#: Seconds in which pika tells of a connection that was cut; then the thread ends without it.
+#: Seconds to wait for pika to report an aborted connection before the thread ends anyway.
 _CUT_TIMEOUT: Final = 1.0
-#: Codes that close a connection over what was sent on it (AMQP 0-9-1, 1.1), not for the broker's sake.
+#: Reply codes with which the broker closes a connection because of something that the client sent
+#: (AMQP 0-9-1, section 1.1).
 _FAULTS: Final = frozenset({501, 502, 503, 504, 505, 540, 541})
 _GOODBYE: Final = frame.Method(0, spec.Connection.Close(200, "Normal shutdown", 0, 0)).marshal()
 
 
 @dataclass(frozen=True, slots=True)
 class CloseReason:
-    """Why a connection or a channel was closed, or a batch of messages given up."""
+    """The reason why a connection or channel was closed, or a batch was abandoned."""
 
     text: str
-    """Holds neither a password nor a value of a message."""
+    """A description that never contains a password or a value from a message."""
     outcome: Outcome = Outcome.BROKER_DOWN
-    """What it means to messages that the broker has not confirmed. REJECTED: it refused one of them."""
+    """The outcome for unconfirmed messages. REJECTED means that the broker refused one of them."""
     code: int = 0
-    """AMQP's reply code, where the broker closed it over what was sent."""
+    """The AMQP reply code, if the broker closed because of something that the client sent."""
 
 
 def refusal(error: exceptions.ConnectionClosed | exceptions.ChannelClosed) -> CloseReason:
-    """The broker's own words, code and text, for closing something over what was sent."""
+    """Return a ``CloseReason`` with the reply code and text of the broker's refusal."""
     text = f"{error.reply_code} {error.reply_text}"[:_MAX_REPLY]
     return CloseReason(text, Outcome.REJECTED, error.reply_code)
 
@@ -60,10 +62,10 @@ CLOSED_HERE: Final = CloseReason("closed by this process", Outcome.NOT_SENT)
 
 
 class Connection:
-    """One connection and its I/O thread. Connects as soon as it is made.
+    """A connection with its own I/O thread, which starts connecting on construction.
 
-    A subclass sets its own attributes before it calls this ``__init__``. Its methods ``on_…`` are called in
-    the I/O thread, and so is what it hands to ``call`` and to ``loop``.
+    A subclass must set its attributes before it calls this ``__init__``. The ``on_*`` methods run
+    in the I/O thread, as do functions passed to ``call`` or scheduled on ``loop``.
     """
 
     def __init__(
@@ -74,17 +76,20 @@ class Connection:
     ) -> None:
         self._untried: deque[pika.ConnectionParameters] = deque()
         self.close_reason: CloseReason | None = None
-        """None while the connection lives. It is not opened again: make a new one."""
+        """None until the connection closes. A closed connection cannot be reopened."""
         self.loop = IOLoop()
         self.pika: Any = None
-        """The ``pika.SelectConnection`` to the address that is tried or in use."""
+        """The ``pika.SelectConnection`` for the address that is currently being tried or used."""
         self._timeout = options.connect_timeout
         self._io = compat.IOServices(self.loop, on_delivery)
         self._lock = threading.Lock()  # guards the calls and the close reason
         self._calls: deque[Callable[[], object]] = deque()
         self._was_opened = False
         self._reason: CloseReason | None = None
-        """Why the thread is to end. The first reason counts, before what pika says of its consequences."""
+        """Why the thread must end.
+
+        The first reason is kept, because later errors from pika are only its consequences.
+        """
         self._thread = threading.Thread(
             target=self._run, args=(options, name), name=f"outbox {name}", daemon=True
         )
@@ -92,13 +97,14 @@ class Connection:
 
     @property
     def is_closed(self) -> bool:
-        """Whether a new connection is needed."""
+        """Whether the connection has closed and must be replaced."""
         return self.close_reason is not None
 
     def call(self, function: Callable[[], object]) -> None:
-        """Have the I/O thread call the function as soon as the connection is open.
+        """Run the function in the I/O thread as soon as the connection is open.
 
-        Where the connection is closed, or closes before that, the function finds a ``close_reason``.
+        If the connection is already closed or fails to open, the function is still called, with
+        ``close_reason`` set.
         """
         with self._lock:
             if self.close_reason is None:
@@ -108,33 +114,39 @@ class Connection:
         function()
 
     def close(self, *, wait: bool = True) -> None:
-        """Say goodbye and end. At most a few seconds; ``wait=False``: leave it to the thread."""
+        """Close the connection cleanly, which takes at most a few seconds.
+
+        With ``wait=False``, return immediately and let the I/O thread finish closing.
+        """
         with self._lock:
             if self.close_reason is None:
                 self.loop.add_callback_threadsafe(self._say_goodbye)
         if wait and threading.current_thread() is not self._thread:
             self._thread.join(2 * CLOSE_TIMEOUT)
 
-    # From here on: in the I/O thread only.
+    # The methods below run only in the I/O thread.
 
     def on_open(self) -> None:
-        """The connection can be used."""
+        """Handle the opening of the connection. Subclasses override this hook."""
 
     def on_closed(self, reason: CloseReason) -> None:
-        """Nothing more will come."""
+        """Handle the end of the connection. Subclasses override this hook."""
 
     @property
     def backlog(self) -> int:
-        """Bytes that wait for the socket to take them."""
+        """The number of bytes that are waiting to be written to the socket."""
         return self._io.stream.get_write_buffer_size() if self._io.stream else 0
 
     def write(self, frames: bytes) -> None:
-        """Send whole frames, past pika, with what else is written in this turn of the loop."""
+        """Send complete frames, bypassing pika.
+
+        All writes from one event loop iteration are sent together.
+        """
         if self._io.stream:
             self._io.stream.write(frames)
 
     def cut(self, reason: CloseReason) -> None:
-        """Close at once, without goodbye."""
+        """Abort the connection immediately, without the AMQP closing handshake."""
         self._reason = self._reason or reason
         self.loop.call_later(_CUT_TIMEOUT, self.loop.stop)
         if self._io.stream:
@@ -144,10 +156,11 @@ class Connection:
         try:
             try:
                 self._untried += options.parameters(name)
-            except OSError as error:  # they are read for each connection, and may be being replaced
+            # The TLS files are read for each connection, and someone may be replacing them.
+            except OSError as error:
                 self._reason = CloseReason(f"the TLS files cannot be used: {type(error).__name__}")
                 return
-            # pika has its own timers for each step except the name look-up.
+            # pika has a timeout for every step except the DNS lookup.
             self.loop.call_later(self._timeout + 0.5, self._give_up_connecting)
             self._connect()
             self.loop.start()
@@ -165,7 +178,7 @@ class Connection:
     def _finish(self, reason: CloseReason) -> None:
         with self._lock:
             self.close_reason = reason
-        if self._was_opened:  # else whoever asked for it says why there is none, once in an outage
+        if self._was_opened:  # If it never opened, the caller logs the failure, once per outage.
             logger.info(
                 "The connection to RabbitMQ ended: %s",
                 reason.text,
@@ -241,8 +254,9 @@ class Connection:
             return
         self._reason = CLOSED_HERE
         self.loop.call_later(CLOSE_TIMEOUT, lambda: self.cut(CLOSED_HERE))
-        # pika's own goodbye cancels every consumer first. With a single active consumer RabbitMQ then serves
-        # the next one, past what this one was given and returns only with the connection's end.
+        # pika's close() cancels every consumer first. With a single active consumer, RabbitMQ would
+        # then deliver later messages to the next consumer, before this one's unacknowledged
+        # messages return to the queue. So send Connection.Close directly.
         compat.on_close_ok(self.pika, lambda: self.cut(CLOSED_HERE))
         self.write(_GOODBYE)
 
@@ -251,15 +265,15 @@ def _address(connection: Any) -> str:
     return host_and_port(connection.params.host, connection.params.port)
 
 
-# What pika's errors mean, in words for people. No text here holds a password or a payload value.
+# Readable descriptions of pika's errors. They never contain a password or a payload value.
 
 _MAX_REPLY: Final = 300
-#: How pika wraps the broker's words where a connection was refused while it opened.
+#: Matches the broker's reply inside pika's error for a connection that was refused while opening.
 _QUOTED_REPLY = re.compile(r"\((\d{3})\) (['\"])(.*?)\2")
 
 
 def why_lost(error: BaseException | None) -> str:
-    """Why a connection could not be made, or was lost."""
+    """Return a readable reason why a connection failed or was lost."""
     for cause in _causes(error):
         reason = _meaning(cause)
         if reason:
@@ -268,7 +282,10 @@ def why_lost(error: BaseException | None) -> str:
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    """The error and what is wrapped in it, innermost first: that is what people can act on."""
+    """Yield the error and the errors it wraps.
+
+    The innermost comes first, because it is the most useful to the reader.
+    """
     if error is None:
         return
     for wrapped in compat.wrapped_errors(error):
@@ -306,7 +323,8 @@ def _meaning(error: BaseException) -> str:
             return "the connection was lost"
     if compat.is_connect_timeout(error):
         return "no answer in time"
-    if type(error).__name__ == "FrameTooLargeError":  # since pika 1.5: it read text as a size
+    # pika 1.5 and later raise this when they read text as a frame size.
+    if type(error).__name__ == "FrameTooLargeError":
         return "what answers there does not speak AMQP 0-9-1"
     return ""
 

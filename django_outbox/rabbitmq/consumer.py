@@ -1,9 +1,9 @@
-"""Receive events from RabbitMQ: what ``manage.py outbox_consume`` runs.
+"""The RabbitMQ consumer that ``manage.py outbox_consume`` runs.
 
-One thread handles, the connection's own thread serves heartbeats and acks. A delivery is acknowledged
-after the commit of its effect. One that failed waits in a wait queue and comes again; one that is
-given up goes to the dead-letter queue with the reason. Neither holds back the messages behind it,
-unless their order is to be kept.
+One thread runs the handlers, and the connection's I/O thread sends heartbeats and acks. A delivery
+is acknowledged after its handler's transaction commits. A failed message goes to a wait queue and
+is redelivered later, or goes to the dead-letter queue with the reason. It does not block later
+messages unless the queue is ordered.
 """
 
 from __future__ import annotations
@@ -55,30 +55,30 @@ from django_outbox.rabbitmq.topology import (
 
 logger = logging.getLogger("django_outbox.consumers.rabbitmq")
 
-#: Seconds that an incomplete batch waits for more.
+#: Seconds to wait for more messages when a batch is not full.
 _LINGER: Final = 0.02
-#: Deliveries that are read in one go, though handled one by one. Between two transactions reading takes much
-#: longer: the processor's caches hold other code by then.
+#: The number of deliveries that are parsed together, although they are handled one at a time.
+#: Parsing each one between two transactions is much slower, because the CPU caches are cold.
 _READ_AHEAD: Final = 25
-#: A delivery that came back this often may be what ends its consumer.
+#: A message that was redelivered this many times is suspected of crashing its consumer.
 _POISON_REDELIVERIES: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerOptions:
-    """What is received, by whom, and how much of it at a time."""
+    """The queues, consumers and prefetch limit of one ``outbox_consume`` process."""
 
     queues: tuple[str, ...]
-    """Queues, or partitioned queues by the name that their partitions share."""
+    """The queue names. A partitioned queue can be given by its name without a partition number."""
     consumers: tuple[Consumer, ...]
     topology: Topology
     connection: ConnectionOptions
     prefetch: int = 100
-    """Deliveries that the broker hands over ahead of their acks, per queue."""
+    """The maximum number of unacknowledged deliveries for each queue."""
 
     @property
     def consumed(self) -> tuple[str, ...]:
-        """The queues to subscribe to, every partition by itself."""
+        """The names of the queues to subscribe to, with each partition listed separately."""
         names: list[str] = []
         for name in self.queues:
             queue = self.topology.work_queue(name)
@@ -93,10 +93,11 @@ def read_consumer_options(
     *,
     publisher: str = "",
 ) -> ConsumerOptions:
-    """What to receive from these queues, for the named consumers or for all, as the settings say.
+    """Return the options for consuming these queues. If ``names`` is empty, all consumers of the
+    queues are used.
 
-    Raises ``ImproperlyConfiguredOutbox`` where something is wrong or no consumer is declared, and
-    ``UnknownConsumer`` for a name without one.
+    :raises ImproperlyConfiguredOutbox: If a setting is invalid or no consumer is declared.
+    :raises UnknownConsumer: If no consumer has one of the given names.
     """
     connection, known = configured_connection(publisher), topology(publisher)
     if not 1 <= prefetch <= 65_535:
@@ -106,7 +107,7 @@ def read_consumer_options(
 
 
 class QueueConsumer(Receiver[Delivery]):
-    """Receives from queues, and acknowledges."""
+    """Receives messages from RabbitMQ queues, runs their handlers and acknowledges them."""
 
     too_long = (
         "RabbitMQ waits {:g} s for an ack (consumer_timeout), then takes the message back, and ends the"
@@ -122,7 +123,7 @@ class QueueConsumer(Receiver[Delivery]):
         self._queues = {name: options.topology.work_queue(name) for name in options.consumed}
         self._lanes = {name: name for name, queue in self._queues.items() if queue.is_ordered}
         self._read_ahead: dict[int, Received[Delivery]] = {}
-        """By delivery tag, for one turn."""
+        """The messages parsed in advance in this loop iteration, keyed by delivery tag."""
         self._republisher = Republisher(options.connection, options.topology)
         self._has_received = False
         self._is_disconnected = False
@@ -133,12 +134,12 @@ class QueueConsumer(Receiver[Delivery]):
 
     @property
     def source(self) -> str:
-        """The queues, every partition by itself."""
+        """The names of the consumed queues and partitions, separated by commas."""
         return ", ".join(self._options.consumed)
 
     @counting_repeats()
     def run(self, stop: Stop) -> None:
-        """Receive until ``stop`` is set."""
+        """Receive and handle messages until ``stop`` is set."""
         self.stop = stop
         self.notice_lost_databases()
         failures = 0
@@ -152,7 +153,7 @@ class QueueConsumer(Receiver[Delivery]):
             if stop.wait(0):
                 break
             if lost is None:
-                continue  # with another prefetch
+                continue  # subscribe again with a different prefetch limit
             reason = lost.text
             if subscription.obstacle:
                 at = " or ".join(map(str, self._options.connection.addresses))
@@ -173,10 +174,10 @@ class QueueConsumer(Receiver[Delivery]):
         self._republisher.close()
 
     def subscribe(self) -> Subscription:
-        """A new subscription to the queues; it connects on its own."""
+        """Create and return a subscription to the queues, which connects in the background."""
         self._choose_prefetch()
         self._must_resubscribe = False
-        self._read_ahead.clear()  # tags begin anew
+        self._read_ahead.clear()  # delivery tags restart on a new channel
         consumed = self._options.consumed
         queues = self._queues.values()
         needed = {queue.dead_letter_queue for queue in queues}
@@ -218,7 +219,7 @@ class QueueConsumer(Receiver[Delivery]):
         self.waiting.clear()  # the broker delivers them again
 
     def _turn(self, subscription: Subscription) -> None:
-        """Handle what is there, or comes soon."""
+        """Handle the available deliveries, waiting briefly if there are none."""
         self._catch_up()
         limit, linger = (self.batch, _LINGER) if self.batch > 1 else (_READ_AHEAD, 0.0)
         taken = subscription.take(limit, self.longest_idle, linger)
@@ -232,7 +233,8 @@ class QueueConsumer(Receiver[Delivery]):
 
     def _handle_singly(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:
-            with suppress(MalformedMessage):  # raised again in its turn
+            # The error is raised again when this delivery is handled.
+            with suppress(MalformedMessage):
                 self._read_ahead[delivery.tag] = self.read(delivery)
         for delivery in deliveries:
             self.handle([delivery])
@@ -240,15 +242,16 @@ class QueueConsumer(Receiver[Delivery]):
         self._read_ahead.clear()
 
     def _catch_up(self) -> None:
-        """Go on with what has waited long enough."""
+        """Retry the copies and the paused partitions whose delay has expired."""
         self._republisher.try_again()
         if self.waiting:
             self.resume_due_lanes()
 
     def should_continue(self) -> bool:
-        """False once stopped, disconnected, or the prefetch must change.
+        """Return False if the consumer must stop, reconnect or change its prefetch limit.
 
-        It stays False until the next subscription, or later deliveries would overtake the skipped ones.
+        The result stays False until the next subscription. Otherwise later deliveries would
+        overtake the skipped ones.
         """
         subscription = self._subscription
         if self._prefetch.needs_resize(subscription.unacked):
@@ -256,19 +259,23 @@ class QueueConsumer(Receiver[Delivery]):
         return not (self.stop.is_set or subscription.is_closed or self._must_resubscribe)
 
     def flush(self) -> None:
-        """Send the gathered acks. If that of a retried delivery were lost, it would come back beside its copy."""
+        """Send the pending acks now.
+
+        If the ack of a retried delivery were lost, both the original and its copy would be
+        delivered.
+        """
         self._subscription.flush()
 
     def record_duration(self, seconds: float, messages: int) -> None:
-        """Record the handling time, by which the prefetch is sized."""
+        """Record the handling time, which determines the prefetch limit."""
         self._prefetch.record_duration(seconds, messages)
 
     def lane_of(self, delivery: Delivery) -> str | None:
-        """Its queue, where that is a partition."""
+        """Return the delivery's queue name if that queue is a partition, and otherwise None."""
         return self._lanes.get(delivery.queue)
 
     def read(self, delivery: Delivery) -> Received[Delivery]:
-        """The message in a delivery, and who takes it."""
+        """Parse a delivery, and return its message together with the matching consumers."""
         if received := self._read_ahead.pop(delivery.tag, None):
             return received
         refuse_too_large(delivery.body)
@@ -289,12 +296,12 @@ class QueueConsumer(Receiver[Delivery]):
             message,
             queue.readers(takers(self.consumers, message.topic)),
             may_be_poison=may_be_poison(delivery),
-            # A queue that has been partitioned since has nowhere to wait.
+            # If the queue was partitioned after this retry began, the remaining delay is dropped.
             remaining_delay=timedelta(0) if queue.is_ordered else still_to_wait(headers),
         )
 
     def defer(self, received: Received[Delivery]) -> None:
-        """Have it wait for the rest of a delay that no queue is long enough for."""
+        """Send a message to a wait queue again, because its delay has not fully elapsed."""
         self.settle(
             received.delivery,
             Postpone(received.remaining_delay, ""),
@@ -310,7 +317,10 @@ class QueueConsumer(Receiver[Delivery]):
         *,
         may_be_poison: bool = False,
     ) -> None:
-        """Acknowledge it, at once or when the broker has a copy where it goes next."""
+        """Acknowledge, retry or dead-letter a delivery.
+
+        For a retry or a dead letter, the ack is sent only after the broker has confirmed the copy.
+        """
         match disposition:
             case Ack():
                 delivery.ack()
@@ -325,15 +335,15 @@ class QueueConsumer(Receiver[Delivery]):
 
 
 def may_be_poison(delivery: Delivery) -> bool:
-    """Whether it may be what ended a consumer's process: by what the broker says of its past."""
+    """Return whether the delivery's history suggests that it crashed a consumer process."""
     headers = delivery.headers
     if has_poison_mark(headers):
         return True
-    # From RabbitMQ 4.3 on x-delivery-count leaves out what was taken back after consumer_timeout.
+    # From RabbitMQ 4.3, x-delivery-count excludes redeliveries caused by consumer_timeout.
     returned = headers.get("x-acquired-count", headers.get("x-delivery-count"))
     if isinstance(returned, int):
         return returned >= _POISON_REDELIVERIES
-    return delivery.redelivered  # a classic queue does not count
+    return delivery.redelivered  # classic queues do not count deliveries
 
 
 def _advice(at: str, obstacle: CloseReason) -> str:
@@ -350,7 +360,7 @@ def _advice(at: str, obstacle: CloseReason) -> str:
 
 
 def _ack_if_heartbeat(delivery: Delivery) -> bool:
-    """Acknowledge one of Debezium's heartbeats. False: it is something else."""
+    """Acknowledge the delivery if it is a Debezium heartbeat, and return whether it was one."""
     is_heartbeat = delivery.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX)
     if is_heartbeat:
         delivery.ack()

@@ -1,9 +1,12 @@
-"""The dead letters in RabbitMQ's queues: looked at, put back to work, or discarded.
+"""List, requeue and discard the messages in RabbitMQ's dead-letter queues.
 
-Looking takes letters out and gives them back. A quorum queue counts that, and throws away, for good, what came
-back more often than its delivery limit: such a queue is left alone. From RabbitMQ 4 on every one has a limit
-unless it was declared without, as ``outbox_topology`` does. From 4.3 on a letter even brings the count of the
-queue that gave it up, so that the first look may be its last.
+Listing receives each dead letter and then returns it to the queue. A quorum queue counts this as a
+delivery, and permanently drops a message that exceeds its delivery limit. This module therefore
+refuses to read a queue that has such a limit.
+
+From RabbitMQ 4, every quorum queue has a limit unless it is declared without one, as
+``outbox_topology`` does. From 4.3, a dead letter also keeps the delivery count from its original
+queue, so even the first listing could drop it.
 """
 
 from __future__ import annotations
@@ -46,18 +49,20 @@ from django_outbox.rabbitmq.topology import (
     Topology,
 )
 
-#: Letters that are held in memory at a time.
+#: The number of dead letters that are kept in memory at a time.
 _PORTION: Final = 100
-#: Seconds in which the next letter comes, and the connection is made, unless another consumer has taken it.
+#: Seconds to wait for the connection and the next dead letter. After that, another consumer is
+#: assumed to have received the remaining ones.
 _SILENCE: Final = 10.0
-#: Seconds to wait for another visit to end.
+#: Seconds to wait for another process to finish reading the same queue.
 _PATIENCE: Final = 10.0
-#: Seconds in which the broker has those back that were only looked at.
+#: Seconds to wait for dead letters that were only listed to return to the queue.
 _RETURN_TIMEOUT: Final = 2.0
-#: Seconds to connect where only a number is asked for, by pages and probes that should not wait.
+#: The connection timeout for counting, in seconds. It is short because web pages and health checks
+#: use it.
 _COUNT_TIMEOUT: Final = 2.0
 
-#: Why RabbitMQ dead-letters a message by itself.
+#: Descriptions of the reasons for which RabbitMQ itself dead-letters a message.
 _BROKERS_REASONS: Final = {
     "rejected": "rejected by its consumer",
     "expired": "nobody took it in time",
@@ -67,14 +72,17 @@ _BROKERS_REASONS: Final = {
 
 
 class RabbitMQDeadLetters:
-    """The dead-letter queues that ``OUTBOX["TOPOLOGY"]`` has or names, and any other by its name."""
+    """Gives access to the dead-letter queues in ``OUTBOX["TOPOLOGY"]``, or to any queue by name."""
 
     def __init__(self, topology: Topology, connection: ConnectionOptions) -> None:
         self._topology = topology
         self._connection = connection
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """The dead-letter queues of these work queues; a name that ``TOPOLOGY`` does not have is one itself."""
+        """Return the names of the dead-letter queues for these queues, or all if none is given.
+
+        A name that is not in ``TOPOLOGY`` is treated as a dead-letter queue itself.
+        """
         if not names:
             return self._topology.dead_letter_queues
         known = [(name, self._topology.queue_of(name)) for name in names]
@@ -82,7 +90,7 @@ class RabbitMQDeadLetters:
 
     @quiet_pika()
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """How many letters are ready in each queue."""
+        """Return the number of ready messages in each queue, or None for an inaccessible queue."""
         if not queues:
             return {}
         hasty = replace(
@@ -99,7 +107,7 @@ class RabbitMQDeadLetters:
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Ask ``decide`` about each letter, and do what it says."""
+        """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly."""
         with closing(AskingConnection(self._connection, "dead letters")) as broker:
             _lock_queue(broker, queue)
             visit = Visit(total=_count(broker, queue))
@@ -111,7 +119,10 @@ class RabbitMQDeadLetters:
             return visit
 
     def _refuse_delivery_limit(self, broker: AskingConnection, queue: str) -> None:
-        """Raise ``DeadLettersUnavailable`` where looking would use up a delivery limit, or nobody knows."""
+        """Raise ``DeadLettersUnavailable`` if the queue has, or may have, a delivery limit.
+
+        Reading such a queue could make RabbitMQ drop messages.
+        """
         url, policy = self._topology.management_url, None
         if url:
             policy = read_delivery_limit(url, self._connection, queue)
@@ -166,7 +177,7 @@ class RabbitMQDeadLetters:
         publisher: ConfirmingPublisher,
         visit: Visit,
     ) -> None:
-        """Publish copies, and take away each letter whose copy is confirmed."""
+        """Publish a copy of each dead letter, and remove the original once the copy is confirmed."""
         work_queue = next(
             (each for each in self._topology.queues if each.dead_letter_queue == queue), None
         )
@@ -178,7 +189,8 @@ class RabbitMQDeadLetters:
             entrance = work_queue.entrance if work_queue else ("", letter.queue)
             waiting.append((delivery, _fresh_copy(delivery, *entrance)))
         while waiting and not visit.interruption:
-            # Receipts name messages by their ids: of each id one at a time.
+            # Receipts identify messages by id, so two messages with the same id cannot be sent
+            # together.
             sent: dict[UUID, tuple[Delivery, Outgoing]] = {}
             waiting = [
                 each for each in waiting if sent.setdefault(each[1].message_id, each) is not each
@@ -200,25 +212,26 @@ def _why_refused(receipt: Receipt) -> str:
 
 
 class _Portions(Subscription):
-    """Hands over a queue's messages in portions, however many of them are kept unacknowledged."""
+    """A subscription that reads a queue in chunks, even if earlier chunks stay unacknowledged."""
 
     def __init__(self, options: ConnectionOptions, queue: str) -> None:
         self._is_paused = False
         super().__init__(options, (queue,), prefetch=_PORTION)
 
     def portion(self, size: int) -> list[Delivery]:
-        """The next messages, at most ``size``; fewer where somebody else has taken them."""
+        """Return the next ``size`` messages, or fewer if another consumer has received the rest."""
         if self._is_paused:
             self.call(self._resume)
         taken: list[Delivery] = []
         while len(taken) < size and (more := self.take(size - len(taken), _SILENCE)):
             taken += more
-        # An ack makes room for another delivery, which would come too early.
+        # Pause, because each ack would otherwise trigger another delivery before it is wanted.
         self.call(self._pause)
         self._is_paused = True
         return taken
 
-    # In the I/O thread. Every portion has a consumer of its own: what is kept fills the prefetch of the last.
+    # These methods run in the I/O thread. Each chunk uses a new AMQP consumer, because
+    # unacknowledged messages use up the prefetch limit of the previous one.
 
     def _pause(self) -> None:
         if not self.is_closed:
@@ -259,9 +272,9 @@ def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
 
 
 def _lock_queue(broker: AskingConnection, queue: str) -> None:
-    """One visit at a time: a second one would see only what the first has left.
+    """Lock the dead-letter queue, because two concurrent readers would each see only a part.
 
-    The lock is a queue that belongs to this connection, and ends with it.
+    The lock is an exclusive queue, which RabbitMQ deletes when this connection closes.
     """
     until = monotonic() + _PATIENCE
     lock = partial(_declare, f"{queue}.visit", {"exclusive": True})
@@ -277,30 +290,31 @@ def _lock_queue(broker: AskingConnection, queue: str) -> None:
 
 
 def _wait_for_return(broker: AskingConnection, queue: str, visit: Visit) -> None:
-    """The next visit shall find all that this one has kept."""
+    """Wait until the kept dead letters are back in the queue, so the next reader sees them all."""
     until = monotonic() + _RETURN_TIMEOUT
     kept = visit.total - visit.requeued - visit.discarded
-    with suppress(BrokerUnavailable, DeadLettersUnavailable):  # what was done is to be told
+    # The completed work must still be reported if this fails.
+    with suppress(BrokerUnavailable, DeadLettersUnavailable):
         while _count(broker, queue) < kept and monotonic() < until:
             sleep(0.02)
 
 
-# How often a queue takes a letter back.
+# Finding a queue's delivery limit.
 
 _INEQUIVALENT: Final = re.compile(
     r"inequivalent arg '([^']+)' .* but current is (?:none|(?:the value )?'([^']*)')"
 )
-#: What RabbitMQ 4 gives a quorum queue without a limit of its own.
+#: The delivery limit that RabbitMQ 4 applies to a quorum queue that sets none.
 _DEFAULT_LIMIT: Final = 20
-#: A queue has no more arguments than that.
+#: An upper bound on the number of arguments that a queue has.
 _MOST_ARGUMENTS: Final = 20
 
 
 def limit_in_force(own: int | None, policy: int | None, default: int | None) -> int | None:
-    """How often one letter may come back; None: as often as people look.
+    """Return the effective delivery limit of a queue, or None if it is unlimited.
 
-    As RabbitMQ works it out of the queue's own limit and a policy's: the lower one counts, a negative one is
-    no limit, and the default is for queues that have neither.
+    This follows RabbitMQ's rules. The lower of the queue's own limit and the policy's limit
+    applies, and a negative value means unlimited. The default applies only if neither is set.
     """
     given = [limit for limit in (own, policy) if limit is not None]
     limit = min((limit for limit in given if limit >= 0), default=NO_LIMIT) if given else default
@@ -308,10 +322,11 @@ def limit_in_force(own: int | None, policy: int | None, default: int | None) -> 
 
 
 def _own_limit(broker: AskingConnection, queue: str) -> int | None:
-    """The limit with which a queue was declared; None: with none.
+    """Return the delivery limit with which the queue was declared, or None if there was none.
 
-    AMQP has no question for it. But a queue that exists is compared with what is declared, and the refusal
-    says what an argument really is. Should the queue vanish meanwhile, it is made as it ought to be.
+    AMQP cannot read a queue's arguments. However, redeclaring a queue with different arguments
+    fails with an error that reveals the actual value. If the queue is deleted in the meantime, this
+    recreates it as a dead-letter queue.
     """
     arguments: dict[str, Any] = {"x-queue-type": "quorum", "x-delivery-limit": NO_LIMIT}
     for _ in range(_MOST_ARGUMENTS):
@@ -325,7 +340,7 @@ def _own_limit(broker: AskingConnection, queue: str) -> int | None:
             case "x-delivery-limit", limit:
                 return None if limit is None else int(limit)
             case ("x-queue-type", None | "classic") | ("durable" | "exclusive" | "auto_delete", _):
-                return NO_LIMIT  # a classic queue, which does not count
+                return NO_LIMIT  # classic queues do not count deliveries
             case "x-queue-type", _:
                 break  # a stream
             case name, value:
@@ -339,7 +354,7 @@ def _default_limit(broker: AskingConnection) -> int | None:
 
 
 def _argument(value: str) -> int | bool | str:
-    """As RabbitMQ wrote it into its refusal."""
+    """Convert an argument value from RabbitMQ's error text to a bool, int or str."""
     if value in ("true", "false"):
         return value == "true"
     return int(value) if value.removeprefix("-").isdecimal() else value
@@ -358,23 +373,25 @@ def _letter(delivery: Delivery) -> DeadLetter:
 
 
 def _death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:
-    """What RabbitMQ has noted when it last dead-lettered the message."""
+    """Return the ``x-death`` entry from the last time RabbitMQ dead-lettered the message."""
     deaths = headers.get("x-death")
     last = deaths[0] if isinstance(deaths, list) and deaths else None
     return last if isinstance(last, Mapping) else {}
 
 
 def _fresh_copy(delivery: Delivery, exchange: str, routing_key: str) -> Outgoing:
-    """The message as it was before its first attempt."""
+    """Return a copy of the dead letter with its attempt count and failure headers reset."""
     death = _death_of(delivery.headers)
     if keys := death.get("routing-keys"):
-        # RabbitMQ has dead-lettered it itself, under the name of its queue.
+        # RabbitMQ dead-lettered this message itself, and replaced its routing key with the queue
+        # name.
         first = text_of(death.get("exchange")), text_of(keys[0])
         delivery = delivery._replace(exchange=first[0], routing_key=first[1])
     headers: dict[str, str | int] = {}
-    if {"task", "retries"} <= delivery.headers.keys():  # Celery counts there
+    if {"task", "retries"} <= delivery.headers.keys():  # Celery's attempt counter
         headers["retries"] = 0
     aggregate_id = text_of(delivery.headers.get(PARTITION_HEADER))
     if aggregate_id and delivery.headers.keys().isdisjoint(BUCKETS):
-        headers[bucket_of(aggregate_id)] = 1  # an earlier version has published or copied it
+        # The message comes from an earlier release that wrote no bucket header.
+        headers[bucket_of(aggregate_id)] = 1
     return copy_of(delivery, exchange, routing_key, headers)

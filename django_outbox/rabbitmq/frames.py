@@ -1,10 +1,10 @@
-"""Messages as AMQP 0-9-1 frames: written for the broker, and taken out of what it sends. Pure.
+"""Encode and decode the AMQP 0-9-1 frames that carry messages. This module performs no I/O.
 
-Everything else on a connection is pika's. It would take longer, and it gives up the connection over header
-values that it does not understand: docs/decisions/rabbitmq.md.
+pika handles all other frames. It is not used for messages because it is slower, and because it
+drops the connection when it cannot parse a header value. See docs/decisions/rabbitmq.md.
 
-Format: AMQP 0-9-1, 4.2.3 (frames), 4.2.5 (values), 4.2.6 (content), 1.8.3.7 (basic.publish) and 1.8.3.13
-(basic.deliver), with the types of table values that RabbitMQ has.
+The format is defined in AMQP 0-9-1, sections 4.2.3 (frames), 4.2.5 (values), 4.2.6 (content),
+1.8.3.7 (basic.publish) and 1.8.3.13 (basic.deliver). Table values use RabbitMQ's types.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ _BASIC: Final = 60
 _PUBLISH: Final = struct.pack(">HHH", _BASIC, 40, 0)  # the last two bytes are reserved
 _DELIVER: Final = struct.pack(">HH", _BASIC, 60)
 _TAG_AND_FLAG = struct.Struct(">QB")
-#: What a server that speaks another version answers instead of a frame.
+#: A server that uses another protocol version replies with this instead of a frame.
 _OTHER_PROTOCOL: Final = b"AMQP"
-#: Takes the place of deliveries: pika learns that the connection lives, and nothing else.
+#: This frame is passed to pika in place of deliveries, so that pika knows the connection is alive.
 HEARTBEAT: Final = _FRAME.pack(8, 0, 0) + _FRAME_END
 
 _FLAGS = struct.Struct(">H")
@@ -43,7 +43,7 @@ _LONG = struct.Struct(">cq")
 _TIME = struct.Struct(">Q")
 _DECIMAL = struct.Struct(">Bi")
 
-#: The properties in the order of their flags, from the highest bit down, and how each is written.
+#: The properties and their encodings, in the order of their flags from the highest bit down.
 _FIELDS: Final = (
     ("content_type", "short"),
     ("content_encoding", "short"),
@@ -62,31 +62,32 @@ _FIELDS: Final = (
 )
 _FLAG: Final = {name: 1 << (15 - n) for n, (name, _) in enumerate(_FIELDS)}
 _SIZES: Final = {"octet": 1, "time": 8}
-#: Bits below those of the properties: the lowest says that more flags follow, which none has.
+#: The flag bits that belong to no property. The lowest one announces more flags, which AMQP 0-9-1
+#: never needs.
 _NO_PROPERTY: Final = 0b11
 _PERSISTENT: Final = bytes((PERSISTENT,))
 _TRUE: Final = b"t\x01"
 
 
-# Written.
+# Encoding outgoing messages.
 
 
 class Outgoing(NamedTuple):
-    """One message, ready for ``basic.publish``."""
+    """An encoded message that is ready for ``basic.publish``."""
 
     message_id: UUID
     exchange: str
     routing_key: str
     properties: bytes = b"\0\0"
-    """Encoded, with their flags. Default: none."""
+    """The encoded properties, including their flags. The default encodes no properties."""
     body: bytes = b""
 
 
 def publish_frames(channel: int, message: Outgoing, *, mandatory: bool, frame_max: int) -> bytes:
-    """``basic.publish`` with its content, in frames of at most ``frame_max`` bytes each.
+    """Encode ``basic.publish`` and the message's content as frames of at most ``frame_max`` bytes.
 
-    Raises ``UnsendableMessage`` where the properties do not fit one frame, for which the broker would close
-    the whole connection, and where a name is longer than 255 bytes.
+    :raises UnsendableMessage: If the exchange or routing key is longer than 255 bytes, or if the
+        properties do not fit in one frame, which would make the broker close the connection.
     """
     _, exchange, routing_key, properties, body = message
     header = _CONTENT.size + len(properties)
@@ -115,10 +116,13 @@ def _publish_frame(channel: int, exchange: str, routing_key: str, mandatory: boo
 
 
 def encoded_properties(message: Message) -> bytes:
-    """The properties of ``amqp.to_amqp``, encoded with their flags.
+    """Encode the message's AMQP properties, including their flags.
 
-    The same bytes that pika makes of the same properties, in half the time: a third of what sending
-    a message costs is this. Raises ``UnsendableMessage``, which names the part and holds no value.
+    The result is the same as encoding ``amqp.to_amqp(message)`` with pika, but faster. This matters
+    because encoding properties is a large part of the cost of publishing.
+
+    :raises UnsendableMessage: If a part cannot be encoded. The error names the part but not its
+        value.
     """
     flags = _ALWAYS
     own = own_attributes(message)
@@ -196,16 +200,19 @@ def _long(raw: bytes) -> bytes:
 
 
 def utf8(text: str, part: str) -> bytes:
-    """The text encoded. Raises ``UnsendableMessage`` where it is no Unicode."""
+    """Encode the text as UTF-8.
+
+    Raise ``UnsendableMessage`` if it contains an unpaired surrogate.
+    """
     try:
         return text.encode()
     except UnicodeEncodeError:
         raise UnsendableMessage(part, "holds a lone surrogate, which is no Unicode text") from None
 
 
-#: For what is the same in message after message: header names, topics, the source.
+#: A cached encoder for strings that repeat between messages: header names, topics and the source.
 _known_short = lru_cache(maxsize=2048)(_short)
-#: The name of an attribute's header, and the mark of a long string.
+#: The encoded header name of each attribute, followed by the type tag for a long string.
 _ATTRIBUTE_NAMES: Final = {name: _short(f"ce-{name}", name) + b"S" for name in ATTRIBUTES}
 _JSON: Final = _short(JSON_CONTENT_TYPE, "content_type")
 _BUCKET_HEADERS: Final = {name: _short(name, name) + _TRUE for name in BUCKETS}
@@ -214,11 +221,11 @@ _ALWAYS: Final = sum(
 )
 
 
-# Received: deliveries taken out of the stream.
+# Extracting deliveries from the received bytes.
 
 
 class RawDelivery(NamedTuple):
-    """One delivery as it came."""
+    """A received message whose properties have not been parsed yet."""
 
     consumer_tag: str
     delivery_tag: int
@@ -226,21 +233,27 @@ class RawDelivery(NamedTuple):
     exchange: str
     routing_key: str
     properties: bytes
-    """For ``parse_properties``."""
+    """The encoded properties, which ``parse_properties`` decodes."""
     body: bytes
 
 
 class DeliveryReader:
-    """The filter for one connection: what was received goes in piece by piece, in any cut."""
+    """Extracts deliveries from one connection's incoming bytes, which may be split anywhere."""
 
     def __init__(self, on_delivery: Callable[[RawDelivery], object]) -> None:
         self._on_delivery = on_delivery
         self._waiting = b""
         self._begun: dict[int, _Content] = {}
-        """By channel: its frames may come between those of others."""
+        """The incomplete delivery of each channel.
+
+        Frames of different channels can be interleaved.
+        """
 
     def __call__(self, data: bytes) -> bytes:
-        """What pika may read now; a frame that is not complete stays here."""
+        """Extract the deliveries from ``data``, and return the remaining frames for pika.
+
+        An incomplete frame is buffered until the next call.
+        """
         data = self._waiting + data if self._waiting else data
         if data.startswith(_OTHER_PROTOCOL):
             return data
@@ -263,7 +276,10 @@ class DeliveryReader:
         return b"".join(passed)
 
     def _take(self, kind: int, channel: int, payload: bytes) -> bool:
-        """Whether the frame belongs to a delivery, which is handed over with its last one."""
+        """Consume the frame if it is part of a delivery, and return whether it was.
+
+        The last frame of a delivery triggers the callback.
+        """
         if kind == _METHOD:
             if not payload.startswith(_DELIVER):
                 return False
@@ -285,7 +301,7 @@ class DeliveryReader:
 
 
 class _Content:
-    """A delivery whose frames are still coming."""
+    """A delivery for which some frames have not arrived yet."""
 
     __slots__ = ("body", "method", "missing", "properties")
 
@@ -315,21 +331,24 @@ class _Content:
 
 @lru_cache(maxsize=1024)
 def _names(method: bytes) -> tuple[str, ...]:
-    """Consumer tag, exchange and routing key of a ``basic.deliver`` without its tag and flag."""
+    """Return the consumer tag, exchange and routing key of a ``basic.deliver`` method.
+
+    The caller removes the delivery tag and flag first, so that the result can be cached.
+    """
     names, at = [], len(_DELIVER)
     for _ in range(3):
         name, at = _read_short(method, at)
-        # A publisher of another language may have any bytes in its names.
+        # Clients in other languages may send names that are not UTF-8.
         names.append(name.decode(errors="replace"))
     return tuple(names)
 
 
-# Received properties: read without giving up, sent on without loss. Clients of other languages put every type
-# of AMQP into headers. What has no meaning in Python (a date in the year 10000) stays bytes or a number, and a
-# copy of the message has the very bytes that came.
+# Parsing received properties. Other clients put every AMQP type into headers, so parsing never
+# fails. A value that Python cannot represent, such as a date in the year 10000, stays bytes or a
+# number. A copy of the message contains exactly the bytes that were received.
 
 _STRING: Final = ord("S")
-#: Table values of fixed length, by their tag.
+#: The formats of fixed-length table values, keyed by type tag.
 _NUMBERS: Final = {
     ord(tag): struct.Struct(f">{form}")
     for tag, form in (
@@ -337,26 +356,27 @@ _NUMBERS: Final = {
         *(("l", "q"), ("L", "q"), ("f", "f"), ("d", "d")),
     )
 }
-#: Tables in tables in tables: no header of anybody's, and the end of Python's stack.
+#: The maximum nesting depth of header tables. It prevents a stack overflow.
 _DEEPEST: Final = 32
 
 
 class RawProperties(NamedTuple):
-    """The properties of one received message, under the names that every AMQP client has.
+    """The properties of a received message, under their usual AMQP names.
 
-    A named tuple: one is made for every delivery, and it costs a third of a frozen dataclass.
+    This is a named tuple because one is created for every delivery, and a frozen dataclass is
+    slower to create.
     """
 
     headers: Mapping[str, Any]
-    """Values of types that Python lacks are bytes; a date that it cannot hold is a number."""
+    """The decoded headers. A value that Python cannot represent stays bytes or a number."""
     pieces: Mapping[str, bytes]
-    """Every property but the headers as it came."""
+    """The original bytes of every property except the headers."""
     table: bytes
-    """The headers as they came, as far as they can be read."""
+    """The original bytes of the header table, up to the first entry that cannot be parsed."""
     rest: bytes = b""
-    """What stands in the header table from its fault on."""
+    """The remaining bytes of the header table, from the first entry that cannot be parsed."""
     fault: str = ""
-    """What does not follow the format; empty where everything does. What comes before it is kept."""
+    """A description of the format error, or an empty string. Values before the error are kept."""
     content_type: str | bytes | None = None
     content_encoding: str | bytes | None = None
     delivery_mode: int | None = None
@@ -377,7 +397,7 @@ class RawProperties(NamedTuple):
 
     @property
     def entries(self) -> list[tuple[str, bytes]]:
-        """Every header: its name, and the whole entry as it came."""
+        """The name and the original encoded entry of each header."""
         entries, at = [], 0
         while at < len(self.table):
             name, value_at = _read_short(self.table, at)
@@ -393,10 +413,11 @@ class RawProperties(NamedTuple):
         added: Mapping[str, str | int],
         expiration: str = "",
     ) -> bytes:
-        """The properties for a copy of the message: persistent, each byte as it came, but for these.
+        """Encode the properties for a persistent copy of the message.
 
-        Headers that ``without`` names are left out, others are ``added``. The expiration is the
-        copy's own, and the user id is dropped, which the broker compares with the connection's user.
+        Headers for which ``without`` returns True are removed, and those in ``added`` are added.
+        The expiration is replaced. The user id is removed, because the broker would compare it with
+        the connection's user. Everything else is copied byte for byte.
         """
         table = b"".join(_added_header(name, value) for name, value in added.items())
         table += b"".join(entry for name, entry in self.entries if not without(name))
@@ -412,12 +433,15 @@ class RawProperties(NamedTuple):
 def _added_header(name: str, value: str | int) -> bytes:
     if isinstance(value, int):
         return _short(name, name) + _LONG.pack(b"l", value)
-    # A handler's reason may repeat half of a surrogate pair, which JSON has escapes for.
+    # A handler's reason may quote an unpaired surrogate from a JSON payload.
     return _short(name, name) + b"S" + _long(value.encode(errors="replace"))
 
 
 def parse_properties(raw: bytes) -> RawProperties:
-    """The properties in a content header frame. Raises nothing: see ``RawProperties.fault``."""
+    """Parse the properties of a content header frame.
+
+    Errors are reported in ``RawProperties.fault`` and never raised.
+    """
     pieces: dict[str, bytes] = {}
     read: dict[str, Any] = {}
     fault = ""
@@ -461,12 +485,12 @@ def _read_fields(raw: bytes, pieces: dict[str, bytes], read: dict[str, Any]) -> 
 
 @lru_cache(maxsize=256)
 def _fields(flags: int) -> tuple[tuple[str, str], ...]:
-    """The fields that these flags announce, in their order."""
+    """Return the properties that these flags declare as present, in wire order."""
     return tuple((name, form) for name, form in _FIELDS if flags & _FLAG[name])
 
 
 def _read_short(raw: bytes, at: int) -> tuple[bytes, int]:
-    """A short string and where it ends."""
+    """Read a short string, and return it with the offset at which it ends."""
     end = at + 1 + raw[at]
     if end > len(raw):
         raise IndexError
@@ -474,9 +498,9 @@ def _read_short(raw: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _read_value(raw: bytes, at: int, depth: int) -> tuple[Any, int]:
-    """A table value with its tag, and where it ends."""
+    """Read a tagged table value, and return it with the offset at which it ends."""
     tag, at = raw[at], at + 1
-    if tag == _STRING:  # nearly every header there is
+    if tag == _STRING:  # by far the most common type
         start = at + 4
         end = start + _LENGTH.unpack_from(raw, at)[0]
         if end > len(raw):

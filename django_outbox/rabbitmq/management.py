@@ -1,4 +1,4 @@
-"""RabbitMQ's management API, for what AMQP cannot tell: which bindings there are, and what policies say."""
+"""Read bindings and policies from RabbitMQ's management API, because AMQP cannot list them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django_outbox.rabbitmq.topology import Binding
 
 _Understood = TypeVar("_Understood")
 
-#: Seconds for each step of an answer.
+#: The timeout in seconds for each socket operation of a request.
 _TIMEOUT: Final = 10.0
 _MEANINGS: Final = {
     401: "it refused the user name or the password, or the user lacks the tag 'management'",
@@ -26,18 +26,23 @@ _MEANINGS: Final = {
 
 
 def read_bindings(url: str, connection: ConnectionOptions) -> list[Binding]:
-    """Every binding in the virtual host of the connection. Raises ``BrokerUnavailable``.
+    """Return all bindings in the connection's virtual host.
 
-    ``url`` is that of the API. Where it names no user, the connection's is taken.
+    ``url`` is the URL of the management API. If it contains no user, the connection's user is used.
+
+    :raises BrokerUnavailable: If the API cannot be read.
     """
     return _read(url, connection, "bindings", lambda answer: [_binding(each) for each in answer])
 
 
 def read_delivery_limit(url: str, connection: ConnectionOptions, queue: str) -> int | None:
-    """The delivery limit that a policy gives a quorum queue; None: none does. As ``read_bindings``."""
+    """Return the delivery limit that a policy sets for a quorum queue, or None if none does.
+
+    :raises BrokerUnavailable: If the management API cannot be read.
+    """
 
     def understand(answer: dict[str, Any]) -> int | None:
-        # Missing in the first seconds of a queue, and a list where there is none.
+        # The key is missing just after the queue is created, and is a list if no policy applies.
         policy = dict(answer.get("effective_policy_definition", ()))
         return policy.get("delivery-limit") if answer["type"] == "quorum" else None
 
@@ -51,7 +56,7 @@ def _read(
     understand: Callable[[Any], _Understood],
     name: str = "",
 ) -> _Understood:
-    """Ask for what the virtual host has of a kind, or for the one of a name."""
+    """Fetch all resources of one kind in the virtual host, or only the one with this name."""
     parts, address = urlsplit(url), connection.addresses[0]
     virtual_host = quote(connection.virtual_host or address.virtual_host, safe="")
     user = unquote(parts.username or "") or address.username

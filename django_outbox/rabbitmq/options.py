@@ -1,8 +1,8 @@
-"""The options of a RabbitMQ connection: read, judged, and given to pika as its parameters.
+"""Parse and validate the options of a RabbitMQ connection, and convert them for pika.
 
-Everything that is wrong is found at once, as (problem, hint). Neither that nor a ``repr`` holds a URL, a
-user name or a password: not even the reasons that the standard library gives for a URL it cannot read,
-because those quote it.
+All errors are collected together as (problem, hint) pairs. No error or ``repr`` contains a URL, a
+user name or a password. The standard library's URL errors are left out too, because they quote the
+URL.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def host_and_port(host: str, port: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """One broker of the URL option."""
+    """One broker address, parsed from the ``URL`` option."""
 
     host: str
     port: int
@@ -43,7 +43,7 @@ class Address:
     password: str = field(repr=False)
     virtual_host: str
     overrides: Mapping[str, Any] = field(default_factory=dict)
-    """Fields of ``ConnectionOptions`` that the URL's query gives."""
+    """The fields of ``ConnectionOptions`` that the URL's query string overrides."""
 
     def __str__(self) -> str:
         return host_and_port(self.host, self.port)
@@ -51,7 +51,7 @@ class Address:
 
 @dataclass(frozen=True, slots=True)
 class TlsOptions:
-    """Files of the TLS option, and whether the broker's certificate is checked."""
+    """The ``TLS`` option: certificate files, and whether to verify the broker's certificate."""
 
     ca: str | None = None
     cert: str | None = None
@@ -60,7 +60,10 @@ class TlsOptions:
     server_hostname: str | None = None
 
     def context(self) -> ssl.SSLContext:
-        """A client context. Raises ``OSError`` or ``ssl.SSLError`` where a file cannot be used."""
+        """Create a client SSL context.
+
+        Raise ``OSError`` or ``ssl.SSLError`` if a file cannot be used.
+        """
         made = ssl.create_default_context(cafile=self.ca)
         if not self.verify:
             made.check_hostname = False
@@ -72,33 +75,34 @@ class TlsOptions:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionOptions:
-    """How to connect. Times in seconds."""
+    """The options for connecting to RabbitMQ. All durations are in seconds."""
 
     addresses: tuple[Address, ...]
-    """Tried in this order until one answers."""
+    """The addresses, which are tried in order until one accepts the connection."""
     virtual_host: str | None = None
-    """None: the one in each URL."""
+    """The virtual host, or None to use the one in each URL."""
     heartbeat: int = 30
-    """A silent connection is given up after this long, and five seconds."""
+    """The connection is closed if nothing arrives for this long plus five seconds."""
     blocked_connection_timeout: float = 300.0
-    """A connection that the broker keeps blocked for this long is given up."""
+    """The connection is closed if the broker blocks it for this long."""
     socket_timeout: float = 4.0
-    """For the TCP connection to one address."""
+    """The timeout for opening the TCP connection to one address."""
     stack_timeout: float = 8.0
-    """For TCP, TLS and AMQP together, over all addresses: each has an equal share."""
+    """The total timeout for the TCP, TLS and AMQP handshakes, divided among the addresses."""
     tls: TlsOptions | None = None
     client_properties: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def connect_timeout(self) -> float:
-        """Seconds after which a connection is there or given up, all addresses tried."""
+        """The maximum number of seconds that trying all addresses can take."""
         return sum(each.stack_timeout for each in map(self._for, self.addresses))
 
     def parameters(self, connection_name: str) -> list[pika.ConnectionParameters]:
-        """pika's parameters, one for each address, in order.
+        """Return pika's connection parameters for each address, in order.
 
-        The name is what the broker's own tools show for the connection; this host and process are
-        added to it. Raises ``OSError`` or ``ssl.SSLError`` where a TLS file cannot be used.
+        RabbitMQ's tools show ``connection_name`` followed by this host's name and the process id.
+
+        :raises OSError: If a TLS file cannot be used. This includes ``ssl.SSLError``.
         """
         name = f"{connection_name} {socket.gethostname()}:{os.getpid()}"
         properties = {"connection_name": name, **self.client_properties}
@@ -128,12 +132,14 @@ class ConnectionOptions:
         )
 
     def _for(self, address: Address) -> ConnectionOptions:
-        """With what its URL says, and its share of the time."""
+        """Return the options for one address, with its URL's overrides and its share of the
+        timeout.
+        """
         options = replace(self, **address.overrides)
         return replace(options, stack_timeout=options.stack_timeout / len(self.addresses))
 
 
-#: The options that say how to connect; publishers and consumers add their own.
+#: The names of the connection options. Publishers and consumers accept further options.
 CONNECTION_KEYS: Final = frozenset(
     {
         "URL",
@@ -158,10 +164,12 @@ _URL_HINT: Final = (
 def read_connection_options(
     options: Mapping[str, Any], where: str
 ) -> tuple[ConnectionOptions | None, list[Problem]]:
-    """The options in force, or None and all that is wrong with them.
+    """Parse and validate the connection options in a settings dict.
 
-    ``where`` names the place in the settings: ``OUTBOX['PUBLISHERS']['default']``. Keys that are not
-    in ``CONNECTION_KEYS`` are the caller's to judge.
+    :param options: The settings. The caller must validate keys outside ``CONNECTION_KEYS``.
+    :param where: The name of the setting for error messages, such as
+        ``OUTBOX['PUBLISHERS']['default']``.
+    :returns: The parsed options, or None if any is invalid, and a list of (problem, hint) pairs.
     """
     reader = SettingsReader(options, where)
     defaults = ConnectionOptions(())
@@ -193,7 +201,7 @@ def _addresses(value: Any) -> tuple[Address, ...]:
 
 
 def _address(url: Any) -> Address:
-    # The reasons that urllib gives quote parts of the URL, which may be parts of the password.
+    # urllib's errors quote parts of the URL, which could reveal the password.
     try:
         parts = urlsplit(url) if isinstance(url, str) else None
         port = parts.port if parts else None

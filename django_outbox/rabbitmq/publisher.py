@@ -1,7 +1,7 @@
-"""Publish to RabbitMQ: persistent, mandatory, with pipelined confirms.
+"""Publish persistent, mandatory messages to RabbitMQ with pipelined confirms.
 
-A whole batch goes out, then its confirms are awaited. One connection serves every thread of the
-process; it is made at the first use, again when it has closed, and anew after a fork.
+The publisher sends a whole batch and then waits for its confirms. All threads of a process share
+one connection. It is opened on first use, and again after it closes or the process forks.
 """
 
 from __future__ import annotations
@@ -47,32 +47,35 @@ from django_outbox.rabbitmq.options import (
 from django_outbox.rabbitmq.topology import WorkQueue
 
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
-#: Every option of this publisher.
+#: The names of all options that this publisher accepts.
 OPTIONS: Final = CONNECTION_KEYS | {"EXCHANGE", "MANDATORY", "CONFIRM_TIMEOUT"}
-#: Seconds that the I/O thread may need to say that time is up.
+#: Extra seconds that the I/O thread is given to report a timeout.
 _GRACE: Final = 1.0
-#: Seconds for the answer to a probe, once there is a connection.
+#: Seconds to wait for the broker to answer a probe, not counting the time to connect.
 _PROBE_TIMEOUT: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class RabbitMQOptions:
-    """The options of one publisher, read."""
+    """The parsed options of one RabbitMQ publisher."""
 
     connection: ConnectionOptions
     exchange: str = ""
     mandatory: bool = True
     confirm_timeout: float = DEFAULT_CONFIRM_TIMEOUT.total_seconds()
-    """Seconds."""
+    """Seconds to wait for the broker to confirm a batch."""
 
     @property
     def longest_publish(self) -> float:
-        """Seconds after which ``publish`` has returned, whatever the broker does."""
+        """The maximum number of seconds that ``publish`` can take, whatever the broker does."""
         return self.connection.connect_timeout + self.confirm_timeout + _GRACE
 
 
 class ConfirmingPublisher:
-    """Publishes messages and waits for the confirm of each. What a message becomes is up to subclasses."""
+    """Base class for publishers that wait for RabbitMQ to confirm each message.
+
+    Subclasses define how a message is encoded and where it is sent.
+    """
 
     supports_concurrent_publish: ClassVar[bool] = True
 
@@ -83,21 +86,27 @@ class ConfirmingPublisher:
         _publishers.add(self)
 
     def _reset(self) -> None:
-        """Without a connection; in a child process too.
+        """Forget the connection without closing it, and create a new lock.
 
-        The parent's thread does not exist there, its socket must not be shut down from there, and whoever
-        held the lock is gone as well.
+        This also runs in a child process after a fork. The parent's I/O thread and any thread that
+        held the lock do not exist there, and the child must not shut down the parent's socket.
         """
         self._lock = threading.Lock()
         self._connection: ConfirmingConnection | None = None
 
     @property
     def longest_publish(self) -> timedelta:
-        """``STACK_TIMEOUT`` + ``CONFIRM_TIMEOUT`` and a second: 29 s unless configured otherwise."""
+        """The maximum duration of ``publish``.
+
+        It is ``STACK_TIMEOUT`` + ``CONFIRM_TIMEOUT`` + 1 s, which is 29 s by default.
+        """
         return timedelta(seconds=self._options.longest_publish)
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send one batch and wait for the confirm of each message; raises nothing."""
+        """Send a batch of messages, wait for the confirms, and return a receipt for each.
+
+        Failures are reported in the receipts and never raised.
+        """
         try:
             outgoing, receipts = self._encode(messages)
             return receipts + (self.send(outgoing) if outgoing else [])
@@ -105,7 +114,7 @@ class ConfirmingPublisher:
             return unexpected_error(self._alias, error, messages)
 
     def send(self, outgoing: Sequence[Outgoing]) -> list[Receipt]:
-        """Publish what is encoded already, all of it to one exchange."""
+        """Publish already encoded messages, which must all go to the same exchange."""
         deadline = monotonic() + self._options.longest_publish - _GRACE
         batch = PendingConfirms(outgoing, self._options.confirm_timeout)
         self._send(batch, deadline)
@@ -115,27 +124,27 @@ class ConfirmingPublisher:
         return receipts
 
     def probe(self) -> str:
-        """Ask the broker whether it would take messages. Empty: yes; else the reason.
+        """Return an empty string if the broker accepts messages, and otherwise the reason.
 
-        A missing exchange is not the broker's fault: messages to it are rejected one by one.
+        A missing exchange does not count as an outage. Messages for it are rejected individually.
         """
         probe = PendingConfirms((), _PROBE_TIMEOUT)
         self._send(probe, monotonic() + self._options.connection.connect_timeout + _PROBE_TIMEOUT)
         return probe.close_reason.text if probe.close_reason else ""
 
     def close(self) -> None:
-        """Let go of the connection. The publisher can be used again afterwards."""
+        """Close the connection. The publisher reconnects if it is used again."""
         with self._lock:
             connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
 
     def outgoing(self, message: Message) -> Outgoing:
-        """The message encoded. Raises ``UnsendableMessage`` where AMQP cannot hold it."""
+        """Encode a message. Raise ``UnsendableMessage`` if AMQP cannot represent it."""
         raise NotImplementedError
 
     def _encode(self, messages: Sequence[Message]) -> tuple[list[Outgoing], list[Receipt]]:
-        """What to send, and receipts for what cannot be sent."""
+        """Return the encoded messages, and rejection receipts for those that cannot be encoded."""
         encoded: list[Outgoing] = []
         refused: list[Receipt] = []
         for message in messages:
@@ -143,13 +152,13 @@ class ConfirmingPublisher:
                 encoded.append(self.outgoing(message))
             except UnsendableMessage as error:
                 refused.append(Receipt(message.id, Outcome.REJECTED, str(error)))
-            except Exception as error:  # whatever it is, it concerns only this message
+            except Exception as error:  # any error here affects only this message
                 reason = f"it cannot be encoded ({type(error).__name__})"
                 refused.append(Receipt(message.id, Outcome.REJECTED, reason))
         return encoded, refused
 
     def _send(self, batch: PendingConfirms, deadline: float) -> None:
-        """Send over the connection that all threads share, and wait for the end."""
+        """Send a batch over the shared connection, and wait until the batch has finished."""
         try:
             with self._lock:
                 if self._connection is None or self._connection.is_closed:
@@ -208,12 +217,20 @@ if hasattr(os, "register_at_fork"):
 
 
 class RabbitMQPublisher(ConfirmingPublisher):
-    """The publisher for RabbitMQ. Options: docs/howto/rabbitmq.md."""
+    """Publishes outbox messages to a RabbitMQ topic exchange.
+
+    Its options are described in docs/howto/rabbitmq.md.
+    """
 
     outbox_broker: ClassVar[str] = "django_outbox.rabbitmq.broker.RabbitMQBroker"
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
-        """Raises ``ImproperlyConfiguredOutbox`` naming every option that is wrong."""
+        """Create the publisher without connecting to the broker.
+
+        :param alias: The publisher's key in ``OUTBOX["PUBLISHERS"]``.
+        :param options: The publisher's options.
+        :raises ImproperlyConfiguredOutbox: If options are invalid. The error names all of them.
+        """
         read, problems = read_options(alias, options)
         if problems:
             raise settings_error(problems)
@@ -221,16 +238,16 @@ class RabbitMQPublisher(ConfirmingPublisher):
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
-        """What is wrong with these options, as (problem, hint)."""
+        """Validate the options, and return a (problem, hint) pair for each error."""
         return read_options(alias, options)[1]
 
     def outgoing(self, message: Message) -> Outgoing:
-        """The event, with its topic for a routing key."""
+        """Encode the message as an event, with its topic as the routing key."""
         return encoded_event(message, self._options.exchange, message.topic)
 
 
 class QueuePublisher(ConfirmingPublisher):
-    """Publishes events to one queue alone, past the exchange that all consumers are bound to."""
+    """Publishes events directly to one queue, bypassing the shared topic exchange."""
 
     def __init__(
         self, queue: WorkQueue, connection: ConnectionOptions, confirm_timeout: float
@@ -240,73 +257,80 @@ class QueuePublisher(ConfirmingPublisher):
         super().__init__(f"to {queue.name}", options)
 
     def outgoing(self, message: Message) -> Outgoing:
-        """The event, as any consumer gets it."""
+        """Encode the message as a normal event that is addressed to this queue."""
         return encoded_event(message, *self._entrance)
 
 
 def encoded_event(message: Message, exchange: str, routing_key: str) -> Outgoing:
-    """A message encoded as an event. Raises ``UnsendableMessage``."""
+    """Encode a message as a CloudEvent. Raise ``UnsendableMessage`` if that is impossible."""
     properties = encoded_properties(message)
     return Outgoing(message.id, exchange, routing_key, properties, utf8(message.body, "its body"))
 
 
 class PendingConfirms:
-    """The messages of one publish, filled in by the I/O thread while the caller waits. No socket, no clock.
+    """Tracks the confirms of one batch. The I/O thread updates it while the caller waits.
 
-    AMQP numbers the messages of a channel from 1 as they are published (delivery tags); RabbitMQ answers
-    each by an ack or a nack, alone or for every tag up to one (``multiple``), in any order. A mandatory
-    message that no queue took comes back first (``basic.return``) and is acked like the others.
+    AMQP gives the messages on a channel consecutive delivery tags, starting at 1. RabbitMQ answers
+    each with an ack or a nack, in any order. An answer with ``multiple`` covers all tags up to the
+    given one. A mandatory message that reaches no queue is first returned (``basic.return``) and
+    then acknowledged like any other.
     """
 
     def __init__(self, messages: Sequence[Outgoing], confirm_timeout: float) -> None:
-        """Without messages it is a probe, which the connection finishes once the broker has answered it."""
+        """Create a batch.
+
+        A batch without messages is a probe, which finishes as soon as the broker responds.
+        """
         self.messages = messages
         self.confirm_timeout = confirm_timeout
-        """Seconds from the first byte."""
+        """Seconds to wait for the confirms, counted from the start of sending."""
         self.written = 0
-        """How many of the messages were handed to the socket."""
+        """The number of messages that have been written to the socket."""
         self.receipts: list[Receipt] = []
         self.close_reason: CloseReason | None = None
-        """Why it was given up before every message had its receipt."""
+        """The reason why the batch ended before every message had a receipt."""
         self._unconfirmed: dict[int, UUID] = {}
-        """Message ids by delivery tag, in order."""
+        """The ids of the unconfirmed messages, keyed and ordered by delivery tag."""
         self._returned: dict[UUID, str] = {}
         self._is_over = threading.Event()
 
     @property
     def is_written(self) -> bool:
-        """Whether every message was handed to the socket."""
+        """Whether every message has been written to the socket."""
         return self.written >= len(self.messages)
 
     @property
     def is_over(self) -> bool:
-        """Whether nobody works on it any more."""
+        """Whether the batch has finished, successfully or not."""
         return self._is_over.is_set()
 
     @property
     def waiting(self) -> int:
-        """How many messages have no receipt yet."""
+        """The number of messages that have no receipt yet."""
         return len(self.messages) - len(self.receipts)
 
     def sent(self, tag: int) -> None:
-        """Note that the next message was handed to the socket, with this delivery tag."""
+        """Record that the next message was written to the socket with this delivery tag."""
         self._unconfirmed[tag] = self.messages[self.written].message_id
         self.written += 1
 
     def refused(self, reason: str) -> None:
-        """Note that the next message could not be put on the wire. It has taken no tag."""
+        """Record that the next message could not be encoded as frames, so it has no delivery tag."""
         message_id = self.messages[self.written].message_id
         self.receipts.append(Receipt(message_id, Outcome.REJECTED, reason))
         self.written += 1
 
     def returned(self, message_id: UUID | None, reason: str) -> None:
-        """Note that the broker sent a message back; its ack is still to come. None: any of those on their way."""
+        """Record that the broker returned a message as unroutable, before acknowledging it.
+
+        If ``message_id`` is None, all unconfirmed messages are marked as returned.
+        """
         for each in self._unconfirmed.values():
             if message_id in (None, each):
                 self._returned[each] = reason
 
     def confirmed(self, tag: int, *, multiple: bool, acked: bool) -> None:
-        """Make receipts for this batch's delivery tags that an ack or nack covers."""
+        """Create receipts for the messages in this batch that an ack or nack covers."""
         if multiple:
             tags = list(takewhile(tag.__ge__, self._unconfirmed))
         else:
@@ -315,17 +339,17 @@ class PendingConfirms:
             self.receipts.append(self._receipt(self._unconfirmed.pop(each), acked))
 
     def finish(self, reason: CloseReason | None = None) -> None:
-        """Let the caller go on. Without a reason every message has its receipt."""
+        """End the batch and wake the caller. Omit ``reason`` if every message has a receipt."""
         if not self.is_over:
             self.close_reason = reason
             self._is_over.set()
 
     def wait(self, seconds: float) -> bool:
-        """Wait for the end; whether it came in time."""
+        """Wait for the batch to finish, and return whether it did so within ``seconds``."""
         return self._is_over.wait(max(seconds, 0))
 
     def result(self) -> tuple[list[Receipt], list[Outgoing]]:
-        """The receipts, and the rejected messages: one of them made the broker close the channel."""
+        """Return the receipts, and the messages suspected of making the broker close the channel."""
         receipts, reason = list(self.receipts), self.close_reason
         if reason is None:
             return receipts, []
@@ -354,18 +378,19 @@ class PendingConfirms:
 
 
 _NACKED: Final = "the broker refused it (nack): its queue is full or failed"
-#: What the broker says of the exchange concerns every message: a batch goes to one exchange.
-#: Anything else it says may concern one message, and is looked into.
+#: Matches errors about the exchange. They apply to the whole batch, because a batch goes to one
+#: exchange. Any other error may be caused by a single message, so the batch is bisected.
 _OF_THE_EXCHANGE: Final = re.compile(r"no exchange|access to exchange|to internal exchange")
 
-#: At most this much is handed over in one turn of the loop, so that confirms are read in between.
+#: The number of bytes written per event loop iteration, so that confirms are read in between.
 _SLICE_BYTES: Final = 128 * 1024
-#: No more is handed over while this much waits for the socket.
+#: Writing pauses while more than this many bytes are waiting for the socket.
 _BACKLOG_BYTES: Final = 1024 * 1024
 _BACKLOG_PAUSE: Final = 0.005
-#: What the broker took before it blocked the connection is still confirmed: wait this long for it.
+#: Seconds to wait for the confirms of messages that the broker accepted before it blocked the
+#: connection.
 _BLOCKED_GRACE: Final = 1.0
-#: Of a batch's time, how much may pass before the broker is probed.
+#: The fraction of a batch's timeout after which the broker is probed.
 _PROBE_AFTER: Final = 0.75
 _NO_ANSWER: Final = CloseReason("the broker does not answer")
 
@@ -373,8 +398,9 @@ _NO_ANSWER: Final = CloseReason("the broker does not answer")
 class ConfirmingConnection(Connection):
     """A connection with one channel in confirm mode.
 
-    Any thread may send batches, and several may be under way at once. They are handed to the socket one after
-    the other, and their confirms are told apart by delivery tag. A channel that the broker closes is opened again.
+    Any thread may send batches, and several batches can be in progress at once. They are written
+    one after another, and delivery tags show which batch a confirm belongs to. If the broker closes
+    the channel, it is reopened.
     """
 
     def __init__(self, options: ConnectionOptions, name: str, *, mandatory: bool) -> None:
@@ -389,10 +415,10 @@ class ConfirmingConnection(Connection):
         super().__init__(options, name)
 
     def send(self, batch: PendingConfirms) -> None:
-        """Send the batch's messages; its end comes through the batch itself."""
+        """Start sending a batch. Call ``batch.wait()`` to wait for the result."""
         self.call(partial(self._begin, batch))
 
-    # From here on: in the I/O thread only.
+    # The methods below run only in the I/O thread.
 
     def on_open(self) -> None:
         """Open the channel."""
@@ -401,7 +427,7 @@ class ConfirmingConnection(Connection):
         self._open_channel()
 
     def on_closed(self, reason: CloseReason) -> None:
-        """End every batch."""
+        """Finish all pending batches with the reason why the connection closed."""
         self._end_batches(reason)
 
     def _open_channel(self) -> None:
@@ -432,7 +458,7 @@ class ConfirmingConnection(Connection):
             self._probe(batch)
 
     def _write(self) -> None:
-        """Hand over a slice of the first batch that is not written, and the next in the loop's next turn."""
+        """Write part of the first unwritten batch, and schedule the next part."""
         batch = next((each for each in self._batches if not each.is_written), None)
         if batch is None or not self._is_ready or self._blocked or self._is_write_scheduled:
             return
@@ -461,7 +487,7 @@ class ConfirmingConnection(Connection):
             self._last_tag += 1
             batch.sent(self._last_tag)
             size += len(frames)
-        self._end_if_settled(batch)  # none of its messages may have been sent
+        self._end_if_settled(batch)  # every message may have been refused
 
     def _on_confirm(self, frame: Any) -> None:
         method = frame.method
@@ -474,7 +500,7 @@ class ConfirmingConnection(Connection):
         try:
             message_id = UUID(properties.message_id)
         except (TypeError, ValueError, AttributeError):
-            message_id = None  # the copy of somebody else's message, which is sent alone
+            message_id = None  # a copy of another producer's message, which is sent alone
         reason = f"no queue is bound for its topic: {method.reply_code} {method.reply_text}"
         for batch in self._batches:
             batch.returned(message_id, reason)
@@ -482,7 +508,7 @@ class ConfirmingConnection(Connection):
     def _on_channel_close(self, channel: Any, error: BaseException) -> None:
         was_ready, self._is_ready = self._is_ready, False
         if not isinstance(error, exceptions.ChannelClosedByBroker):
-            return  # the connection has ended, and will say how
+            return  # the connection has ended, and on_closed reports why
         reason = refusal(error)
         if reason.code == NOT_FOUND:
             reason = replace(reason, text=f"{reason.text} (manage.py outbox_topology makes it)")
@@ -531,7 +557,7 @@ class ConfirmingConnection(Connection):
             if bytes_received(self.pika) == received:
                 self.cut(_NO_ANSWER)
                 return
-            # Confirms that still come in, or a broker that is busy, are no fault of the messages.
+            # The messages are not at fault if confirms are still arriving or the broker is busy.
             is_slow = not probe.is_over or batch.waiting < waiting
             outcome = Outcome.NOT_SENT if is_slow else Outcome.FAILED
             reason = f"no confirm within {batch.confirm_timeout:g} s"
@@ -543,10 +569,11 @@ class ConfirmingConnection(Connection):
         )
 
     def _probe(self, probe: PendingConfirms) -> None:
-        """Publish to a queue that does not exist, then ask for an answer, on a channel of its own.
+        """Check on a separate channel whether the broker accepts messages.
 
-        Only a connection that publishes is told that the broker is short of memory or disk. Where it is, the
-        question behind the message is not answered, and ``connection.blocked`` comes instead.
+        RabbitMQ reports a memory or disk alarm only to connections that publish. So the probe
+        publishes to a queue that does not exist, and then sends a request. During an alarm, the
+        broker sends ``connection.blocked`` instead of answering the request.
         """
 
         def ask(channel: Any) -> None:
@@ -572,13 +599,13 @@ class ConfirmingConnection(Connection):
             self.pika.channel(on_open_callback=ask).add_on_close_callback(closed)
 
 
-# The message that makes the broker close the channel. The broker does not say which one it was, and throws
-# away what was sent after it.
+# Finding the message that makes the broker close the channel. The broker does not say which message
+# it was, and it discards everything that was sent afterwards.
 
 _NEIGHBOUR: Final = CloseReason("a neighbour made the broker close the channel", Outcome.NOT_SENT)
-#: No permission for this topic, or something does not exist: it is no fault of the message.
+#: Reply codes for a missing permission or resource, which are not the message's fault.
 _SETUP_CODES: Final = frozenset({ACCESS_REFUSED, NOT_FOUND})
-#: The broker blames itself: another attempt may succeed.
+#: Reply codes for internal broker errors, after which another attempt may succeed.
 _BROKERS_FAULT: Final = frozenset({506, 541})
 
 
@@ -587,10 +614,11 @@ def bisect_rejected(
     attempt: Callable[[Sequence[Outgoing]], PendingConfirms],
     has_time: Callable[[], bool],
 ) -> list[Receipt]:
-    """Send the messages again by halves, until one is alone when the channel closes: only that one is charged.
+    """Find the messages that close the channel by resending the batch in ever smaller halves.
 
-    ``attempt`` sends messages on a channel that nobody else uses, and returns when that is over. What time did
-    not allow to try counts as not sent.
+    A failed attempt is counted only for a message that closes the channel when it is sent alone.
+    ``attempt`` must send messages on a private channel and wait for the result. Messages that
+    cannot be tried in time are reported as not sent.
     """
     receipts: list[Receipt] = []
     parts = deque([rejected])
@@ -625,7 +653,7 @@ _EXCHANGE_HINT: Final = "The name of a topic exchange, for example 'domain.event
 
 
 def read_options(alias: str, options: Mapping[str, Any]) -> tuple[RabbitMQOptions, list[Problem]]:
-    """The options in force, and all that is wrong with them as (problem, hint)."""
+    """Return the publisher's parsed options, and a (problem, hint) pair for each error."""
     where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
     connection, problems = read_connection_options(options, where)
     reader = SettingsReader(options, where)

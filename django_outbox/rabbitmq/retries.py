@@ -1,7 +1,7 @@
-"""Republish a received message: to wait for its next attempt, or into the dead-letter queue.
+"""Republish a received message to a wait queue or to the dead-letter queue.
 
-The copy is published with a confirm before the delivery is acknowledged, so a message is in two
-places for a moment and never in none. See docs/decisions/rabbitmq.md.
+The original is acknowledged only after the broker has confirmed the copy. A message can therefore
+briefly exist twice, but is never lost. See docs/decisions/rabbitmq.md.
 """
 
 from __future__ import annotations
@@ -36,22 +36,25 @@ from django_outbox.rabbitmq.topology import Topology
 
 logger = logging.getLogger("django_outbox.brokers.rabbitmq")
 
-#: Seconds that the broker has for the confirm of a copy.
+#: Seconds to wait for the broker to confirm a copy.
 CONFIRM_TIMEOUT: Final = 10.0
 
 
 def first_routing_key(delivery: Delivery) -> str:
-    """The key that the message was first published with."""
+    """Return the routing key with which the message was originally published."""
     key = delivery.headers.get(ROUTING_KEY)
     return key if isinstance(key, str) and key else delivery.routing_key
 
 
 class Republisher:
-    """Republishes deliveries and acknowledges them. Without a confirm they are held and tried again.
+    """Publishes copies of deliveries, and then acknowledges the originals.
 
-    Belongs to the thread that handles. Its connection is its own, because a broker that runs out of memory
-    stops to read from whoever publishes, and the acks of good messages must still get through. The prefetch
-    bounds how many deliveries are held.
+    If a copy is not confirmed, the delivery stays unacknowledged and publishing is retried later.
+    The prefetch limit bounds the number of such deliveries.
+
+    Only the handler thread may use this object. It has its own connection, because a broker that is
+    low on memory stops reading from publishing connections, and the acks of other messages must
+    still arrive.
     """
 
     def __init__(self, connection: ConnectionOptions, topology: Topology) -> None:
@@ -65,7 +68,7 @@ class Republisher:
     def retry(
         self, delivery: Delivery, delay: timedelta, attempts: int, *, may_be_poison: bool = False
     ) -> None:
-        """Have it come again after the delay, with that many attempts behind it."""
+        """Schedule the message for redelivery after ``delay``, recording its failed ``attempts``."""
         wait = self._topology.work_queue(delivery.queue).wait_for(delay)
         headers: dict[str, str | int] = {ATTEMPTS: attempts}
         if wait.left:
@@ -75,7 +78,7 @@ class Republisher:
         self._republish(delivery, copy_of(delivery, "", wait.queue, headers, str(wait.time)))
 
     def dead_letter(self, delivery: Delivery, reason: str) -> None:
-        """Give it up: into the dead-letter queue, with the reason in its headers."""
+        """Move the message to the dead-letter queue, with the reason in its headers."""
         log_given_up(delivery.properties.message_id, delivery.queue, reason)
         headers = dead_letter_headers(reason, delivery.queue)
         key = self._topology.work_queue(delivery.queue).name
@@ -83,7 +86,7 @@ class Republisher:
         self._republish(delivery, copy_of(delivery, exchange, key, headers))
 
     def try_again(self, *, now: bool = False) -> None:
-        """Republish what is held, when its time has come or ``now``."""
+        """Retry the unconfirmed copies if their backoff has expired, or if ``now`` is true."""
         if not self._held or (monotonic() < self._held_until and not now):
             return
         for _ in range(len(self._held)):
@@ -93,21 +96,25 @@ class Republisher:
         self._failures = 0
 
     def forget(self) -> None:
-        """Let go of what is held: the broker delivers it again."""
+        """Drop the unconfirmed copies. The broker will redeliver their originals."""
         self._held.clear()
 
     def close(self) -> None:
-        """Let go of the connection."""
+        """Close the connection that publishes the copies."""
         self._publisher.close()
 
     def _republish(self, delivery: Delivery, copy: Outgoing) -> bool:
-        """Whether the broker has the copy, or never will."""
+        """Publish the copy and settle the delivery.
+
+        Return False if this must be tried again later.
+        """
         (receipt,) = self._publisher.send([copy])
         if receipt.outcome is Outcome.CONFIRMED:
             delivery.ack()
             return True
         if receipt.outcome is Outcome.REJECTED and not receipt.is_unroutable:
-            # Such as headers that fill a frame and have no room for a reason.
+            # This happens, for example, if the headers fill a frame and leave no room for the
+            # reason.
             logger.error(
                 "A message from %r is rejected as is: %s",
                 delivery.queue,
@@ -145,20 +152,24 @@ def copy_of(
     added: Mapping[str, str | int],
     expiration: str = "",
 ) -> Outgoing:
-    """A copy of a received message, with these headers in place of the broker's and of our own."""
+    """Return a copy of a received message with the ``added`` headers.
+
+    The broker's headers and this library's earlier retry headers are removed.
+    """
     first_exchange = delivery.headers.get(EXCHANGE)
     if not isinstance(first_exchange, str):
         first_exchange = delivery.exchange
     headers = {**added, ROUTING_KEY: first_routing_key(delivery), EXCHANGE: first_exchange}
-    # Without the broker's own headers: with x-death kept, it takes the second round through a wait
-    # queue for a cycle and drops the message.
+    # The broker's headers must be removed. If x-death were kept, RabbitMQ would treat a second pass
+    # through a wait queue as a cycle and drop the message.
     properties = delivery.properties.copied(
         without=lambda name: name in headers or _is_replaced(name),
         added=headers,
         expiration=expiration,
     )
     try:
-        message_id = UUID(str(delivery.properties.message_id))  # as the broker returns it
+        # This is the id that the broker reports if it returns the copy.
+        message_id = UUID(str(delivery.properties.message_id))
     except ValueError:
         message_id = uuid4()
     return Outgoing(message_id, exchange, routing_key, properties, delivery.body)

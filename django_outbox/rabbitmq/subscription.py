@@ -1,7 +1,7 @@
-"""Receive from queues: one connection, one channel, deliveries handed to whichever thread takes them.
+"""Receive deliveries from RabbitMQ queues over one channel, and pass them to another thread.
 
-The I/O thread serves heartbeats and acks while a handler is at work. Nothing is acknowledged that was
-not said to be done; when the connection ends, the broker delivers the rest again.
+The I/O thread sends heartbeats and acks while a handler runs. Only deliveries marked as done are
+acknowledged. When the connection ends, the broker redelivers all others.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ from django_outbox.rabbitmq.frames import RawDelivery, RawProperties, parse_prop
 from django_outbox.rabbitmq.options import ConnectionOptions
 
 _NAME: Final = "django_outbox consumer"
-#: Seconds for which acks are gathered, unless half of the prefetch waits for them.
+#: Seconds for which acks are collected. They are sent earlier if they reach half the prefetch
+#: limit.
 _GATHER: Final = 0.05
 #: Seconds that ``flush`` waits for the broker.
 _FLUSH_TIMEOUT: Final = 2.0
 
 
 class Delivery(NamedTuple):
-    """One message as the broker handed it over."""
+    """A message received from the broker, with the subscription that can acknowledge it."""
 
     subscription: Subscription
     tag: int
@@ -53,50 +54,50 @@ class Delivery(NamedTuple):
 
     @property
     def is_lost(self) -> bool:
-        """Whether its connection has ended: the broker delivers it again."""
+        """Whether the delivery's connection has closed, so that the broker will redeliver it."""
         return self.subscription.is_closed
 
     def ack(self) -> None:
-        """Say that it is done with. Without effect where the connection has ended."""
+        """Acknowledge the delivery. This has no effect if the connection has closed."""
         self.subscription.ack(self.tag)
 
     def reject(self) -> None:
-        """Have the broker put it into the queue's dead-letter exchange, as it is."""
+        """Reject the delivery, so the broker sends it unchanged to the dead-letter exchange."""
         self.subscription.reject(self.tag)
 
 
 class AckWindow:
-    """The deliveries of one channel that are not yet acknowledged. No socket, no clock."""
+    """Tracks the unacknowledged deliveries of one channel. It performs no I/O."""
 
     def __init__(self) -> None:
         self._is_done: dict[int, bool] = {}
-        """By delivery tag, in order: the broker numbers them upwards."""
+        """Whether each delivery is done, keyed by delivery tag in ascending order."""
         self._done = 0
 
     def __len__(self) -> int:
-        """How many deliveries are neither acknowledged nor given back."""
+        """Return the number of deliveries that are neither acknowledged nor rejected."""
         return len(self._is_done)
 
     def received(self, tag: int) -> None:
-        """Note a delivery."""
+        """Record that a delivery has arrived."""
         self._is_done[tag] = False
 
     def done(self, tag: int) -> int:
-        """Note that a delivery may be acknowledged. Returns how many of them wait for their ack."""
+        """Mark a delivery as done, and return the number of acks that are waiting to be sent."""
         if self._is_done.get(tag) is False:
             self._is_done[tag] = True
             self._done += 1
         return self._done
 
     def gone(self, tag: int) -> None:
-        """Note that a delivery was given back to the broker and needs no ack."""
+        """Forget a delivery that was rejected and therefore needs no ack."""
         self._done -= self._is_done.pop(tag, False)
 
     def take(self) -> list[tuple[int, bool]]:
-        """The acks to send now, as (tag, multiple).
+        """Remove and return the acks that can be sent now, as (tag, multiple) pairs.
 
-        One ack with ``multiple`` for everything up to the first delivery that is still at work, and
-        one each for what was done out of turn.
+        One ack with ``multiple`` covers everything before the first unfinished delivery. Each
+        finished delivery after that gets its own ack.
         """
         in_turn = list(takewhile(self._is_done.__getitem__, self._is_done))
         done = [tag for tag, is_done in self._is_done.items() if is_done] if self._done else []
@@ -108,7 +109,10 @@ class AckWindow:
 
 
 class Subscription(Connection):
-    """One connection that receives from queues. Connects as soon as it is made; ends once."""
+    """A connection that consumes from queues.
+
+    It connects on construction and cannot be reopened.
+    """
 
     def __init__(
         self,
@@ -119,17 +123,20 @@ class Subscription(Connection):
         needed_exchanges: Sequence[str] = (),
         needed_queues: Sequence[str] = (),
     ) -> None:
-        """``prefetch`` counts per queue.
+        """Connect and subscribe, with a limit of ``prefetch`` unacknowledged deliveries per queue.
 
-        Nothing is received unless everything that is needed exists, as far as the broker tells this user.
+        Consuming starts only if all needed exchanges and queues exist. Those that the user has no
+        permission to inspect are assumed to exist.
         """
         self.obstacle: CloseReason | None = None
-        """What only a person can mend, in the broker's words: something is not there, or the user may not read it."""
+        """The broker's error if an operator must act, because a queue or exchange is missing or the
+        user may not read a queue.
+        """
         self._queues = {f"{_NAME} {number}": queue for number, queue in enumerate(queues)}
-        """By consumer tag."""
+        """The queue names, keyed by consumer tag."""
         self._prefetch = prefetch
         self._unchecked = deque(("exchange", name) for name in needed_exchanges)
-        """What is still to be asked for: the first is the one that the broker is asked about."""
+        """The exchanges and queues that remain to be checked. The first is being checked now."""
         self._unchecked += (("queue", name) for name in (*needed_queues, *queues))
         self._deliveries: SimpleQueue[Delivery | None] = SimpleQueue()
         self._acks = threading.Lock()  # guards the window and the flag
@@ -141,18 +148,18 @@ class Subscription(Connection):
 
     @property
     def was_receiving(self) -> bool:
-        """Whether everything needed was there and the broker has begun to deliver."""
+        """Whether all checks passed and the broker accepted the subscription."""
         return self._has_begun.is_set()
 
     @property
     def unacked(self) -> int:
-        """How many deliveries the broker waits for."""
+        """The number of deliveries that have not been acknowledged yet."""
         return len(self._window)
 
     def take(self, limit: int, timeout: float, linger: float = 0.0) -> list[Delivery]:
-        """The next deliveries, at most ``limit``; none where nothing came within ``timeout`` seconds.
+        """Return up to ``limit`` deliveries, or an empty list if none arrives within ``timeout``.
 
-        With ``linger``, waits that many seconds for more once the first is there.
+        After the first delivery, wait up to ``linger`` seconds for more.
         """
         taken: list[Delivery] = []
         until = monotonic() + timeout
@@ -169,9 +176,10 @@ class Subscription(Connection):
         return taken
 
     def ack(self, tag: int) -> None:
-        """Say that a delivery is done with; acks of a few milliseconds are sent together.
+        """Mark a delivery as done, so that it is acknowledged shortly.
 
-        Each wakes the I/O thread, which then takes the interpreter from the one that handles.
+        Acks are collected for a few milliseconds, because each send wakes the I/O thread, which
+        takes the GIL from the handler thread.
         """
         with self._acks:
             is_urgent = self._window.done(tag) == max(self._prefetch // 2, 1)
@@ -182,7 +190,7 @@ class Subscription(Connection):
             self.call(self._flush_soon)
 
     def flush(self) -> None:
-        """Send the gathered acks now, and wait briefly until the broker has read them."""
+        """Send the pending acks now, and wait briefly until the broker has read them."""
         is_read = threading.Event()
         self.call(partial(self._flush_and_ask, is_read))
         is_read.wait(0 if self.is_closed else _FLUSH_TIMEOUT)
@@ -192,18 +200,21 @@ class Subscription(Connection):
         self.call(partial(self._reject, tag))
 
     def close(self, *, wait: bool = True) -> None:
-        """Send the acks that are due and end. The broker delivers the rest again, in its old place."""
+        """Send the pending acks and close the connection.
+
+        The broker returns unacknowledged messages to their original position in the queue.
+        """
         self.call(self._flush)
         super().close(wait=wait)
 
-    # From here on: in the I/O thread only.
+    # The methods below run only in the I/O thread.
 
     def on_open(self) -> None:
         """Open the channel."""
         self._open_channel()
 
     def on_closed(self, reason: CloseReason) -> None:
-        """Wake whoever waits for a delivery."""
+        """Wake the thread that is waiting for a delivery."""
         self._deliveries.put(None)
 
     def _open_channel(self) -> None:
@@ -213,7 +224,10 @@ class Subscription(Connection):
             self._channel.add_on_cancel_callback(self._on_cancelled)
 
     def _check_next(self) -> None:
-        """Ask whether the next thing that is needed exists. Where all do, begin to receive."""
+        """Check that the next needed exchange or queue exists.
+
+        After the last one, start consuming.
+        """
         if not self._unchecked:
             self._channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
             return
@@ -232,7 +246,8 @@ class Subscription(Connection):
             self._consume_as(tag)
 
     def _consume_as(self, tag: str) -> None:
-        # The class's own method: opentelemetry-instrumentation-pika replaces that of each channel.
+        # Call the method on the class, because opentelemetry-instrumentation-pika replaces it on
+        # each channel instance.
         Channel.basic_consume(
             self._channel,
             self._queues[tag],
@@ -258,21 +273,23 @@ class Subscription(Connection):
         )
 
     def _on_cancelled(self, frame: Any) -> None:
-        # From RabbitMQ 4.3 on this is also how a quorum queue takes back what is not acknowledged in time.
+        # From RabbitMQ 4.3, a quorum queue also cancels a consumer that does not acknowledge in
+        # time.
         reason = "its queue was deleted or has moved, or an ack took longer than consumer_timeout"
         self.cut(CloseReason(f"the broker cancelled the consumer: {reason}"))
 
     def _on_lost(self, channel: Any, error: BaseException) -> None:
         if not isinstance(error, exceptions.ChannelClosedByBroker):
-            return  # the connection has ended, and will say how
+            return  # the connection has ended, and on_closed reports why
         if self._unchecked and error.reply_code == ACCESS_REFUSED:
-            # RabbitMQ 4 tells whether something exists only to users who have a right on it; 4.2.6 and 4.3.0
-            # want the right to configure it.
+            # RabbitMQ 4 answers a passive declare only if the user has a permission on the
+            # resource. Versions 4.2.6 and 4.3.0 require the configure permission.
             self._unchecked.popleft()
             self.loop.call_later(0, self._open_channel)
             return
         reason = refusal(error)
-        # Somebody's exclusive consumer is refused with the same code, and goes away by itself.
+        # The same code is used if another client consumes the queue exclusively, which is
+        # temporary.
         is_forbidden = reason.code == ACCESS_REFUSED and not reason.text.endswith(
             "in exclusive use"
         )
@@ -289,14 +306,15 @@ class Subscription(Connection):
         with self._acks:
             self._is_flush_scheduled = False
             acks = self._window.take()
-        # On a channel that is closing, acks are void: the broker delivers again.
+        # Acks fail on a closing channel, and the broker then redelivers the messages.
         with suppress(exceptions.AMQPError):
             for tag, multiple in acks:
                 self._channel.basic_ack(tag, multiple)
 
     def _flush_and_ask(self, is_read: threading.Event) -> None:
         self._flush()
-        # An ack has no answer. This changes nothing, and is answered after what came before it on the channel.
+        # The broker does not answer acks. This request changes nothing, but its answer shows that
+        # the broker has read the earlier acks.
         with suppress(exceptions.AMQPError):
             self._channel.basic_qos(prefetch_count=self._prefetch, callback=lambda _: is_read.set())
 
@@ -308,4 +326,4 @@ class Subscription(Connection):
 
 
 def _never_called(*arguments: Any) -> None:
-    """What pika would call with a delivery, if it saw one."""
+    """Do nothing. pika requires a delivery callback, but deliveries never reach pika."""

@@ -1,6 +1,6 @@
-"""Exchanges and queues: what ``OUTBOX["TOPOLOGY"]`` asks for, and making it exist.
+"""Read the exchanges and queues from ``OUTBOX["TOPOLOGY"]``, and create them in RabbitMQ.
 
-Worked out in full from few choices::
+Each configured queue results in these exchanges, queues and bindings::
 
     EXCHANGE (topic) --patterns--> queue --rejected--> DEAD_LETTER_EXCHANGE --> queue.dead
                                      ^ |
@@ -8,7 +8,7 @@ Worked out in full from few choices::
                             exchange | v
                                 queue.retry.10s
 
-and, where the queue is partitioned::
+A partitioned queue is routed like this::
 
     EXCHANGE --patterns--> queue.partitions --> queue.partitions.8 --the aggregate's bucket--> queue.0 ... queue.7
                                                         | without a bucket                        ^
@@ -47,20 +47,23 @@ from django_outbox.rabbitmq.options import (
     read_connection_options,
 )
 
-#: The header by whose hash a message without a bucket gets its partition: the aggregate's id.
+#: The header that contains the aggregate id. Its hash chooses the partition of a message that has
+#: no bucket header.
 PARTITION_HEADER: Final = "ce-partitionkey"
 CONSISTENT_HASH: Final = "x-consistent-hash"
 DEFAULT_EXCHANGE: Final = "domain.events"
 DEFAULT_DELAYS: Final = (1, 10, 60, 300)
 
-#: A quorum queue keeps a message that it dead-letters until the next queue has confirmed it.
+#: These arguments make a quorum queue keep a dead-lettered message until the next queue confirms
+#: it.
 _KEEP_UNTIL_TAKEN: Final = {
     "x-dead-letter-strategy": "at-least-once",
     "x-overflow": "reject-publish",
 }
-#: What has gone back to a quorum queue more often than its limit is thrown away where nothing is behind the
-#: queue; from RabbitMQ 4 on the limit is 20 unless one is set. Whoever looks through dead letters puts them
-#: back each time. The largest AMQP integer, because earlier versions refuse -1, which means no limit.
+#: The delivery limit of dead-letter queues. A quorum queue without a dead-letter exchange drops a
+#: message that exceeds its limit, which is 20 by default from RabbitMQ 4. Each listing of dead
+#: letters counts as a delivery. Older versions refuse -1 (unlimited), so the largest 32-bit integer
+#: is used.
 NO_LIMIT: Final = 2**31 - 1
 
 
@@ -89,7 +92,7 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """What leads from an exchange to a queue, or on to another exchange."""
+    """A binding from an exchange to a queue or to another exchange."""
 
     source: str
     destination: str
@@ -106,29 +109,34 @@ Item: TypeAlias = Exchange | Queue | Binding
 
 @dataclass(frozen=True, slots=True)
 class WorkQueue(ConsumedQueue):
-    """A queue that consumers read, with everything that belongs to it."""
+    """The configuration of a queue that consumers read, including retries and partitions."""
 
     retry_delays: tuple[int, ...] = DEFAULT_DELAYS
     kind: Literal["quorum", "classic"] = "quorum"
     delivery_limit: int = 20
-    """How often a quorum queue delivers one message before it dead-letters it of its own accord: the
-    last resort, above what a consumer's ``max_attempts`` allows."""
+    """The number of deliveries after which a quorum queue dead-letters a message.
+
+    This is a last resort, and should be higher than the ``max_attempts`` of the consumers.
+    """
     partitions: int = 0
-    """Above zero: that many queues instead of one, each with a single active consumer, so that the
-    messages of one aggregate are handled one after the other."""
+    """The number of partitions, or 0 for a single queue.
+
+    Each partition has a single active consumer, so the messages of one aggregate are handled in
+    order.
+    """
     arguments: Mapping[str, Any] = field(default_factory=dict)
-    """Further arguments of the work queue, as RabbitMQ names them."""
+    """Additional RabbitMQ arguments for the queue, such as ``x-max-length``."""
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The queues that are consumed."""
+        """The names of the queue's partitions, or only its own name if it is not partitioned."""
         if not self.partitions:
             return (self.name,)
         return tuple(f"{self.name}.{number}" for number in range(self.partitions))
 
     @property
     def is_ordered(self) -> bool:
-        """Whether a message that fails holds back the ones behind it instead of going to a wait queue."""
+        """Whether a failed message blocks later messages instead of going to a wait queue."""
         return self.partitions > 0
 
     @property
@@ -138,7 +146,7 @@ class WorkQueue(ConsumedQueue):
 
     @property
     def entrance(self) -> tuple[str, str]:
-        """The exchange and the routing key by which a message gets into this queue and no other."""
+        """The exchange and routing key that send a message only to this queue."""
         if self.partitions:
             return f"{self.name}.partitions", self.name
         return "", self.name
@@ -146,43 +154,46 @@ class WorkQueue(ConsumedQueue):
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """Everything that should exist."""
+    """All exchanges and queues that the settings describe."""
 
     exchange: str = DEFAULT_EXCHANGE
     dead_letter_exchange: str = f"{DEFAULT_EXCHANGE}.dead"
     queues: tuple[WorkQueue, ...] = ()
     other_dead_letter_queues: tuple[str, ...] = ()
-    """Declared by others, such as those of a Celery app."""
+    """Dead-letter queues that are declared elsewhere, for example by a Celery app."""
     management_url: str = field(default="", repr=False)
-    """Of the broker's management API (management.py); empty: not known."""
+    """The URL of RabbitMQ's management API, or an empty string if none is configured."""
 
     @property
     def dead_letter_queues(self) -> tuple[str, ...]:
-        """Where this service's consumers leave what they give up."""
+        """The names of all dead-letter queues of this service."""
         own = (queue.dead_letter_queue for queue in self.queues)
         return tuple(dict.fromkeys((*own, *self.other_dead_letter_queues)))
 
     def queue_of(self, name: str) -> WorkQueue | None:
-        """The work queue that a consumed queue, itself or a partition of it, belongs to."""
+        """Return the configured queue that has this name or a partition of this name, or None."""
         return next((queue for queue in self.queues if name in (queue.name, *queue.names)), None)
 
     def work_queue(self, name: str) -> WorkQueue:
-        """``queue_of``; one that is not configured has the default names around it."""
+        """Return the configured queue for this name, or else a queue with default options."""
         return self.queue_of(name) or WorkQueue(name)
 
     def items(self) -> Iterator[Item]:
-        """What to declare, in an order in which each only needs what came before it."""
+        """Yield all exchanges, queues and bindings, each after the items it depends on."""
         yield from self.exchanges()
         for queue in self.queues:
             yield from self.items_of(queue, has_buckets=queue.has_buckets)
 
     def exchanges(self) -> Iterator[Exchange]:
-        """What all queues share."""
+        """Yield the topic exchange and the dead-letter exchange, which all queues share."""
         yield Exchange(self.exchange, "topic")
         yield Exchange(self.dead_letter_exchange, "direct")
 
     def items_of(self, queue: WorkQueue, *, has_buckets: bool) -> Iterator[Item]:
-        """What belongs to one queue. Without buckets its partitions are chosen by a hash alone."""
+        """Yield the exchanges, queues and bindings that one work queue needs.
+
+        If ``has_buckets`` is false, only the consistent hash exchange chooses the partition.
+        """
         yield Queue(queue.dead_letter_queue, _dead_letter_arguments(queue))
         yield Binding(self.dead_letter_exchange, queue.dead_letter_queue, queue.name)
         for name in queue.names:
@@ -194,26 +205,28 @@ class Topology:
                 yield Binding(self.exchange, queue.name, pattern)
             return
         entrance, _ = queue.entrance
-        # A restart of RabbitMQ fills a hash in another order, and then it chooses otherwise. The entrance is one,
-        # because earlier versions made it so: with buckets it has a single way to choose.
+        # A consistent hash exchange can choose different destinations after RabbitMQ restarts. The
+        # entrance still has this type because earlier releases created it so. With buckets it has
+        # only one destination, so a restart changes nothing.
         yield _hash(entrance)
         by_bucket, by_hash = _by_bucket(entrance, queue.partitions), entrance
         if has_buckets:
             by_hash = _by_hash(entrance)
             yield Exchange(by_bucket, "headers", {"alternate-exchange": by_hash})
             for number, name in enumerate(queue.names):
-                buckets = dict.fromkeys(BUCKETS[number :: queue.partitions])  # with any value
+                # the header's value is ignored
+                buckets = dict.fromkeys(BUCKETS[number :: queue.partitions])
                 yield Binding(by_bucket, name, "bucket", arguments={"x-match": _ANY, **buckets})
             yield _hash(by_hash)
         for name in queue.names:
-            yield Binding(by_hash, name, "1")  # the key is the weight: an equal share each
+            yield Binding(by_hash, name, "1")  # the key is a weight, so all partitions are equal
         if has_buckets:
             yield Binding(entrance, by_bucket, "1", to_exchange=True)
         for pattern in queue.patterns:
             yield Binding(self.exchange, entrance, pattern, to_exchange=True)
 
     def arguments_of(self, queue: WorkQueue) -> dict[str, Any]:
-        """The arguments with which a work queue, or each of its partitions, is declared."""
+        """Return the arguments for declaring a work queue or each of its partitions."""
         arguments: dict[str, Any] = {
             "x-queue-type": queue.kind,
             "x-dead-letter-exchange": self.dead_letter_exchange,
@@ -227,17 +240,17 @@ class Topology:
         return {**arguments, **queue.arguments}
 
 
-#: One of these headers is enough, although their names begin with "x-".
+#: Match if any one of the headers is present, including headers whose names begin with "x-".
 _ANY: Final = "any-with-x"
 
 
 def _by_bucket(entrance: str, partitions: int) -> str:
-    """The exchange that knows each bucket's partition, where there are so many."""
+    """Return the name of the exchange that routes buckets to this number of partitions."""
     return f"{entrance}.{partitions}"
 
 
 def _by_hash(entrance: str) -> str:
-    """The exchange that chooses a partition for messages without a bucket."""
+    """Return the name of the exchange that routes messages without a bucket header."""
     return f"{entrance}.hash"
 
 
@@ -261,15 +274,17 @@ def _wait_arguments(queue: WorkQueue, delay: int) -> dict[str, Any]:
     return arguments | _KEEP_UNTIL_TAKEN if queue.kind == "quorum" else arguments
 
 
-# The settings.
+# Reading the settings.
 
 WHERE: Final = "OUTBOX['TOPOLOGY']"
 
 
 def topology(publisher: str = "") -> Topology:
-    """What ``OUTBOX["TOPOLOGY"]`` asks for. Raises ``ImproperlyConfiguredOutbox`` where it is wrong.
+    """Return the topology that ``OUTBOX["TOPOLOGY"]`` describes.
 
-    ``publisher``: whose exchange is meant where it names none; the publisher ``default``'s, if not given.
+    :param publisher: The publisher whose exchange is used if ``TOPOLOGY`` names none. If this is
+        empty, the publisher ``default`` is used.
+    :raises ImproperlyConfiguredOutbox: If the setting is invalid.
     """
     read, problems = read_topology(outbox_settings().topology, _published_to(publisher))
     if problems:
@@ -278,10 +293,12 @@ def topology(publisher: str = "") -> Topology:
 
 
 def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
-    """The options that say how to connect, and where in the settings they stand.
+    """Return the raw connection options, and the name of the setting that they come from.
 
-    Those of the publisher. Where none is given, those of ``OUTBOX["TOPOLOGY"]`` if it has a URL, else those of
-    the publisher ``default``.
+    :param publisher: The alias of the publisher whose options to return. If this is empty, the
+        options come from ``OUTBOX["TOPOLOGY"]`` if it has a URL, and otherwise from the publisher
+        ``default``.
+    :returns: The options and the setting's name, as ``read_connection_options`` takes them.
     """
     settings = outbox_settings()
     if publisher:
@@ -296,7 +313,10 @@ def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
 
 
 def configured_connection(publisher: str = "") -> ConnectionOptions:
-    """How to connect for receiving and declaring. Raises ``ImproperlyConfiguredOutbox``."""
+    """Return the parsed connection options for consuming and declaring.
+
+    :raises ImproperlyConfiguredOutbox: If the options are invalid.
+    """
     connection, problems = read_connection_options(*connection_settings(publisher))
     if connection is None:
         raise settings_error(problems)
@@ -306,9 +326,9 @@ def configured_connection(publisher: str = "") -> ConnectionOptions:
 def read_topology(
     raw: object, published_to: str = DEFAULT_EXCHANGE
 ) -> tuple[Topology, list[Problem]]:
-    """The topology, and all that is wrong with the settings as (problem, hint).
+    """Parse the ``TOPOLOGY`` setting, and return the topology and a list of (problem, hint) pairs.
 
-    ``published_to`` is the exchange where the settings name none.
+    ``published_to`` is the exchange to use if the setting names none.
     """
     if not isinstance(raw, Mapping):
         return Topology(), [(f"{WHERE} must be a dict.", 'Write {"QUEUES": {"ledger": {…}}}.')]
@@ -336,7 +356,7 @@ def read_topology(
 
 
 def _published_to(publisher: str) -> str:
-    """The exchange of the publisher, or of ``default``, where it has one that may be declared."""
+    """Return the publisher's exchange, or the default exchange if it is missing or invalid."""
     config = outbox_settings().publishers.get(publisher or "default")
     try:
         return _name(config.options["EXCHANGE"]) if config else DEFAULT_EXCHANGE
@@ -400,10 +420,9 @@ def _arguments(value: Any) -> Mapping[str, Any]:
     return dict(value)
 
 
-# Make a topology exist, and say what was there, what is new, and what contradicts it.
-#
-# Nothing that exists is changed or deleted, but for what chooses between a queue's partitions: RabbitMQ cannot
-# change a queue's arguments, and a queue holds messages. A contradiction is reported with the broker's own words.
+# Declaring a topology. Existing items are never changed or deleted, except for the bindings that
+# choose a partition, because RabbitMQ cannot change a queue's arguments and a queue may contain
+# messages. A conflict is reported with the broker's error text.
 
 _PLUGIN: Final = "rabbitmq_consistent_hash_exchange"
 
@@ -411,7 +430,11 @@ _PLUGIN: Final = "rabbitmq_consistent_hash_exchange"
 def declare(
     topology: Topology, options: ConnectionOptions, *, dry_run: bool = False
 ) -> Iterator[Finding[Item]]:
-    """Declare every item in turn, and yield what came of it. Idempotent. Raises ``BrokerUnavailable``."""
+    """Declare each exchange, queue and binding, and yield the result for each. It is safe to call
+    this repeatedly.
+
+    :raises BrokerUnavailable: If RabbitMQ is unreachable.
+    """
     connection: AskingConnection | None = None
 
     def broker() -> AskingConnection:
@@ -441,7 +464,7 @@ def _declare_queue(
         yield finding
         source = item.source if isinstance(item, Binding) else item.name
         if has_buckets and finding.is_bad and source.startswith(entrance.name):
-            return  # what leads to the partitions stays until all that is to replace it is there
+            return  # keep the old routing to the partitions until its replacement is complete
     if is_kept:
         yield Finding(entrance, State.KEPT, _WHY_KEPT)
     elif has_buckets and not dry_run:
@@ -461,7 +484,8 @@ def _find(item: Item, broker: Callable[[], AskingConnection], *, dry_run: bool) 
         return Finding(item, State.REFUSED, absent.text)
     if absent and dry_run:
         return Finding(item, State.MISSING)
-    # What exists is declared as well: that changes nothing and is how the broker compares.
+    # Existing items are declared too. This changes nothing, but makes the broker compare the
+    # arguments.
     refused = broker().declare(item)
     if refused is None:
         return Finding(item, State.CREATED if absent else State.EXISTS)
@@ -478,14 +502,15 @@ _WHY_KEPT: Final = (
 
 
 def _is_hashed_and_in_use(queue: WorkQueue, broker: AskingConnection) -> bool:
-    """Whether an earlier version's hash chooses the partitions, and may not be replaced.
+    """Return whether the queue uses an earlier release's hash routing and is currently in use.
 
-    Most aggregates get another partition then, where the next event would overtake one that waits or is being
-    handled. RabbitMQ tells how many messages are ready, and not how many are unacknowledged: those have a consumer.
+    Switching to buckets moves most aggregates to another partition, where a new event could
+    overtake one that is waiting or being handled. RabbitMQ does not report unacknowledged messages,
+    so a partition also counts as in use if it has a consumer.
     """
     entrance, _ = queue.entrance
     if broker.declare(_hash(entrance), passive=True):
-        return False  # there is none
+        return False  # the exchange does not exist
     is_replaced = broker.declare(_hash(_by_hash(entrance)), passive=True) is None
     return not is_replaced and any(_is_in_use(name, broker) for name in queue.names)
 
@@ -500,7 +525,7 @@ def _is_in_use(queue: str, broker: AskingConnection) -> bool:
 
 
 def _unbind_former(queue: WorkQueue, channel: Any, done: Callable[[Any], None]) -> None:
-    """Remove what else leads to partitions: by the hash of an earlier version, or to another number of them."""
+    """Remove the bindings left by an earlier release or by a different number of partitions."""
     entrance, _ = queue.entrance
     most = len(BUCKETS)
     for number in range(most):
@@ -510,7 +535,7 @@ def _unbind_former(queue: WorkQueue, channel: Any, done: Callable[[Any], None]) 
     for partitions in range(1, most + 1):
         if partitions != queue.partitions:
             channel.exchange_unbind(_by_bucket(entrance, partitions), entrance, "1")
-    channel.basic_qos(prefetch_count=1, callback=done)  # the last answer
+    channel.basic_qos(prefetch_count=1, callback=done)  # answered after all the unbinds
 
 
 def _unknown_type(item: Exchange) -> str:
@@ -520,16 +545,21 @@ def _unknown_type(item: Exchange) -> str:
 
 
 class AskingConnection(Connection):
-    """Asks one question after the other, each on a channel of its own: a refusal costs the channel."""
+    """A connection that sends one request at a time.
+
+    Each request uses a new channel, because the broker closes the channel when it refuses a
+    request.
+    """
 
     def __init__(self, options: ConnectionOptions, name: str) -> None:
         self._answer: Future[Any] = Future()
         super().__init__(options, name)
 
     def ask(self, question: Callable[[Any, Callable[[Any], None]], object]) -> Any:
-        """Call ``question(channel, done)``. What the broker answered, or why it refused: a ``CloseReason``.
+        """Call ``question(channel, done)``, and return the broker's answer. If the broker refuses
+        the request, return a ``CloseReason``.
 
-        Raises ``BrokerUnavailable``.
+        :raises BrokerUnavailable: If the connection fails.
         """
         self._answer = Future()
         self.call(partial(self._open_channel, question))
@@ -539,15 +569,16 @@ class AskingConnection(Connection):
         return answer
 
     def declare(self, item: Item, *, passive: bool = False) -> CloseReason | None:
-        """Declare it, or with ``passive`` ask whether it exists. Why not; None where all is well.
+        """Declare the item, or only check that it exists if ``passive`` is true.
 
-        Raises ``BrokerUnavailable``.
+        :returns: None on success, or the reason why the broker refused.
+        :raises BrokerUnavailable: If the connection fails.
         """
         answer = self.ask(lambda channel, done: _declare(channel, item, passive, done))
         return answer if isinstance(answer, CloseReason) else None
 
     def on_closed(self, reason: CloseReason) -> None:
-        """Some refusals cost the whole connection."""
+        """Answer the pending request with the reason, since some refusals close the connection."""
         self._resolve(reason)
 
     def _open_channel(self, question: Callable[[Any, Callable[[Any], None]], object]) -> None:

@@ -1,4 +1,4 @@
-"""The address of ``read_connection_options`` for scripts of people on call."""
+"""Re-export ``read_connection_options`` for operations scripts that import it from here."""
 
 from django_outbox.rabbitmq.options import read_connection_options
 

@@ -1,4 +1,4 @@
-"""The address of ``connection_settings`` for scripts of people on call."""
+"""Re-export ``connection_settings`` for operations scripts that import it from here."""
 
 from django_outbox.rabbitmq.topology import connection_settings
 
