@@ -249,7 +249,9 @@ def text(value: Any) -> str:
 def flag(value: Any) -> bool:
     """Return the value if it is True or False."""
     if not isinstance(value, bool):
-        raise WrongValue("must be True or False.", "With django-environ read it by env.bool(…).")
+        raise WrongValue(
+            "must be True or False.", "If you use django-environ, read the value with env.bool()."
+        )
     return value
 
 
@@ -284,7 +286,8 @@ def _dict(value: Any, *, example: str) -> Mapping[str, Any]:
 def _source(value: Any) -> str:
     if len(text(value).encode(errors="replace")) > 255:
         raise WrongValue(
-            "is longer than 255 bytes, more than AMQP carries.", "A short path will do."
+            "is longer than 255 bytes, which is the limit in AMQP.",
+            'Use a short path such as "/shop".',
         )
     return text(value)
 
@@ -296,14 +299,17 @@ def _alias(value: Any) -> str | None:
 def _count(value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
         raise WrongValue(
-            "must be a whole number above 0.", "With django-environ read it by env.int(…)."
+            "must be a whole number above 0.",
+            "If you use django-environ, read the value with env.int().",
         )
     return value
 
 
 def _attempts(value: Any) -> int:
     if _count(value) > 32_000:
-        raise WrongValue("must be at most 32,000, the size of its column.")
+        raise WrongValue(
+            "must be at most 32,000, because the attempts column cannot store much larger numbers."
+        )
     return _count(value)
 
 
@@ -334,7 +340,9 @@ def _interval(value: Any) -> tuple[timedelta, timedelta]:
         )
     shortest, longest = _duration(value[0]), _duration(value[1])
     if shortest > longest:
-        raise WrongValue("has a minimum above its maximum.", "Write the shorter wait first.")
+        raise WrongValue(
+            "has a minimum that is greater than its maximum.", "Write the shorter wait first."
+        )
     return shortest, longest
 
 
@@ -344,7 +352,7 @@ def _one_of(choices: Collection[T], hint: str = "") -> Callable[[Any], T]:
             if choice == value:
                 return choice
         names = ", ".join(repr(str(choice)) for choice in choices)
-        raise WrongValue(f"is none of {names}.", hint)
+        raise WrongValue(f"must be one of {names}.", hint)
 
     return convert
 
@@ -364,7 +372,9 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "LEASE": _duration,
     "CONFIRM_TIMEOUT": _duration,
     "POLL_INTERVAL": _interval,
-    "WAKEUP": _one_of(_WAKEUPS, "Leave it out, and a commit wakes the relay where it can."),
+    "WAKEUP": _one_of(
+        _WAKEUPS, "If you omit this key, a commit wakes the relay on databases that support it."
+    ),
     "PUBLISH_ON_COMMIT": flag,
     "SHOW_ERROR_DETAILS": flag,
     "UNROUTABLE_TIMEOUT": _duration,
@@ -408,11 +418,16 @@ def _default_source() -> str:
 def _publishers(reader: SettingsReader) -> dict[str, PublisherConfig]:
     aliases = reader.section("PUBLISHERS", '{"default": {"BACKEND": "…", …}}')
     if "PUBLISHERS" in reader.options and not reader.options["PUBLISHERS"]:
-        reader.add("OUTBOX['PUBLISHERS'] is empty.", "Leave it out for the local publisher.")
+        reader.add(
+            "OUTBOX['PUBLISHERS'] is empty.",
+            "Add a publisher, or omit this key to use the local publisher.",
+        )
     configs: dict[str, PublisherConfig] = {}
     for alias in aliases.options:
         entry = aliases.section(alias, '{"BACKEND": "…", …}')
-        backend = entry.read("BACKEND", text, "", required="The path of a publisher class.")
+        backend = entry.read(
+            "BACKEND", text, "", required="Set it to the dotted path of a publisher class."
+        )
         options = {key: value for key, value in entry.options.items() if key != "BACKEND"}
         configs[str(alias)] = PublisherConfig(backend, options)
     return configs
@@ -463,7 +478,8 @@ def _retry(reader: SettingsReader, default: RetryPolicy) -> RetryPolicy:
     if policy.base > policy.cap:
         reader.add(
             f"{reader.where}['BACKOFF_BASE'] is longer than {reader.where}['BACKOFF_CAP'].",
-            "The base is the first wait, the cap the longest one.",
+            "BACKOFF_BASE limits the first retry delay and BACKOFF_CAP limits all delays."
+            " Lower BACKOFF_BASE or raise BACKOFF_CAP.",
         )
     return policy
 
@@ -496,7 +512,10 @@ def _archive(value: Any) -> ArchiveConfig | None:
 
 def _consumers(reader: SettingsReader) -> ConsumerSettings:
     default = ConsumerSettings()
-    cache_hint = "The cache named by CACHE forgets on its own."
+    cache_hint = (
+        "With 'cache', message ids are stored in the cache that CACHE names, and expire"
+        " automatically."
+    )
     consumers = ConsumerSettings(
         retry=_retry(reader, default.retry),
         seen_in=reader.read("SEEN_IN", _one_of(_SEEN_IN, cache_hint), default.seen_in),
@@ -545,38 +564,44 @@ def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None
             )
     captured = {route.publisher for route in parsed.routes.of_kind(Kind.DEBEZIUM).routes}
     if len(captured) > 1:
+        names = ", ".join(map(repr, sorted(captured)))
         reader.add(
-            "OUTBOX['ROUTES'] has Debezium publish to several publishers:"
-            f" {', '.join(map(repr, sorted(captured)))}.",
-            "A connector has one destination. Leave the others to a relay: 'published_by': 'relay'.",
+            f"OUTBOX['ROUTES'] uses Debezium with several publishers: {names}.",
+            "A Debezium connector has only one destination. Set 'published_by': 'relay' on"
+            " the routes of the other publishers.",
         )
     if parsed.lease / 2 < parsed.confirm_timeout:
         reader.add(
-            f"OUTBOX['LEASE'] ({parsed.lease.total_seconds():g} s) leaves no time for"
+            f"OUTBOX['LEASE'] ({parsed.lease.total_seconds():g} s) is too short for"
             f" OUTBOX['CONFIRM_TIMEOUT'] ({parsed.confirm_timeout.total_seconds():g} s).",
-            "Messages are handed to the broker until half of the lease is spent and may then"
-            " wait for their confirm: make LEASE at least twice CONFIRM_TIMEOUT, or a second"
-            " relay sends the same messages.",
+            "Make LEASE at least twice CONFIRM_TIMEOUT. A relay sends messages during the"
+            " first half of its lease and then waits for the broker to confirm them. If the"
+            " lease expires first, another relay sends the same messages again.",
         )
     if parsed.archive is not None and parsed.retention.published == timedelta(0):
         reader.add(
-            "OUTBOX['ARCHIVE'] is set, but OUTBOX['RETENTION']['published'] is 0: the relay deletes"
-            " what it has published, and the archive never sees it.",
-            "Keep published messages for a while, an hour will do, or leave ARCHIVE out.",
+            "OUTBOX['ARCHIVE'] is set, but OUTBOX['RETENTION']['published'] is 0. The relay"
+            " deletes each message as soon as it is published, so the archive never sees it.",
+            "Keep published messages for a while, for example one hour, or remove ARCHIVE.",
         )
     remembered = parsed.retention.processed
     if remembered and remembered < parsed.lease + parsed.retry.cap:
         reader.add(
-            "OUTBOX['RETENTION']['processed'] is shorter than OUTBOX['LEASE'] and"
-            " OUTBOX['BACKOFF_CAP'] together.",
-            "A message whose confirm was lost is sent again that much later, and a consumer that has"
-            " forgotten it by then handles it twice.",
+            "OUTBOX['RETENTION']['processed'] is shorter than OUTBOX['LEASE'] plus"
+            " OUTBOX['BACKOFF_CAP'].",
+            "Increase RETENTION['processed']. If the broker's confirmation is lost, the"
+            " relay can send a message again that much later. A consumer whose inbox record"
+            " has already been deleted would then handle the message twice.",
         )
     for name in ("published", "discarded", "dead"):
         kept: timedelta | None = getattr(parsed.retention, name)
         if kept and kept < parsed.lease:
-            at_settle = ", or 0 to delete at settle" if name == "published" else ""
+            or_zero = (
+                ", or to 0 to delete messages as soon as they are published"
+                if name == "published"
+                else ""
+            )
             reader.add(
                 f"OUTBOX['RETENTION'][{name!r}] is shorter than OUTBOX['LEASE'].",
-                f"Keep settled rows at least as long as a lease{at_settle}.",
+                f"Set it to at least the value of LEASE{or_zero}.",
             )

@@ -93,7 +93,10 @@ class Outbox:
         """
         __tracebackhide__ = True
         if count is not None and count < 1:
-            raise ValueError("count is 1 or more. For none at all: assert_nothing_enqueued(topic).")
+            raise ValueError(
+                "count must be at least 1. To check that no message was enqueued, use"
+                " assert_nothing_enqueued(topic)."
+            )
         if payload is _ANYTHING and not isinstance(topic, str | type):
             topic, payload = type(topic), topic
         topic, versions = _topic_and_versions(topic, payload)
@@ -455,8 +458,10 @@ def _not_enqueued(
     times = "" if count is None else f" {count} time{'' if count == 1 else 's'}, but {found} were"
     lines = [f"{topic!r} should have been enqueued{times}."]
     if wanted is not _ANYTHING:
-        lines.append(f"With a payload that has:\n{_indented(masked_payload(topic, wanted))}")
-    lines.append(f"Enqueued was:\n{_listed(enqueued)}" if enqueued else "Nothing was enqueued.")
+        lines.append(f"Expected payload fields:\n{_indented(masked_payload(topic, wanted))}")
+    lines.append(
+        f"Messages in the outbox:\n{_listed(enqueued)}" if enqueued else "Nothing was enqueued."
+    )
     return "\n".join(lines)
 
 

@@ -127,8 +127,9 @@ def instance_reader(kind: Any) -> Callable[[str], Any]:
 def _reader(kind: Any) -> Callable[[str], Any]:
     if not (_is_pydantic(kind) or _is_msgspec(kind) or dataclasses.is_dataclass(kind)):
         raise ValueError(
-            f"{kind.__qualname__} is not a pydantic model, a msgspec Struct or a dataclass, so it has"
-            " no instances to build. Name its topic instead, and read message.payload."
+            f"{kind.__qualname__} is not a pydantic model, a msgspec Struct or a dataclass,"
+            " so the payload cannot be converted to an instance. Pass the topic instead of"
+            " the class, and read message.payload."
         )
     library = _read(kind)[0] if dataclasses.is_dataclass(kind) else _libraries(kind)[0]
     if library.name == "pydantic":
@@ -148,8 +149,8 @@ def _refuse_one_way_fields(kind: type[Any]) -> None:
         return  # A custom validator decides which fields are read.
     if decorators and decorators.computed_fields and config.get("extra") == "forbid":
         raise ValueError(
-            f'{kind.__name__} writes computed fields, which extra="forbid" refuses when they are read.'
-            " Remove one of the two."
+            f'{kind.__name__} writes computed fields, but extra="forbid" rejects them when'
+            " the payload is read. Remove the computed fields or that option."
         )
     for name, field in getattr(kind, "__pydantic_fields__", {}).items():
         written, alias = field.serialization_alias or name, field.validation_alias or name
@@ -254,7 +255,9 @@ def _read(definition: Any) -> tuple[_Library, Schema]:
             reasons.append(str(error))
         except Exception as error:
             what, why = _unreadable(library, definition), _summary(error)
-            reasons.append(f"{what}: {library.name} can make no schema of it ({why}).")
+            reasons.append(
+                f"{what}: {library.name} cannot generate a JSON Schema for this type ({why})."
+            )
         else:
             return library, schema
     raise ValueError(reasons[0])
@@ -303,10 +306,10 @@ class _Msgspec:
         for found in _types_within(msgspec.inspect.type_info(kind), set()):
             name = type(found).__name__
             if name == "BytesType" and hasattr(kind, "__pydantic_fields__"):
-                raise TypeError("pydantic, which reads the class, takes its base64 for text")
+                raise TypeError("pydantic would read the base64 form of a bytes field as text")
             if name == "DictType" and type(found.key_type).__name__ not in _MSGSPEC_KEY_TYPES:
                 unfit = type(found.key_type).__name__.removesuffix("Type")
-                raise TypeError(f"the name of a member cannot be of type {unfit}")
+                raise TypeError(f"a dictionary key cannot be of type {unfit}")
             if name == "EnumType" and issubclass(found.cls, enum.Flag):
                 # A flag's value may combine several of its members.
                 for each in document["$defs"].values():
@@ -448,8 +451,8 @@ def _mark_secrets(schema: Any, pointer: str) -> None:
             marked = schema.get(Mark.SENSITIVE)
             if marked is False:
                 raise ValueError(
-                    f"at '#{pointer}': a pydantic secret is marked as not personal. Take the mark off,"
-                    " or give the member the type of its value."
+                    f"at '#{pointer}': a pydantic secret is marked as not personal. Remove"
+                    " the annotation, or declare the field with a type that is not a secret."
                 )
             if marked is None:
                 schema.update({Mark.SENSITIVE.value: True, "writeOnly": True})
@@ -502,7 +505,8 @@ class _SecretWriter:
             members = clear.values() if isinstance(clear, dict) else clear
             if isinstance(clear, dict) and any(map(_is_secret, clear)):
                 raise _UnprotectedSecret(
-                    "a pydantic secret is the name of a member: names are not sealed."
+                    "a pydantic secret is used as a dictionary key, but keys are not"
+                    " encrypted. Store the secret as a value instead."
                 )
             for (step, below), member in zip(list(steps), members, strict=True):
                 if type(member) not in _PLAIN:
@@ -517,8 +521,9 @@ class _SecretWriter:
 _MASK = "**********"
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _UNPROTECTED = (
-    "a pydantic secret stands where the schema marks nothing as personal. Declare the member as a"
-    ' secret, mark it "x-gdpr-sensitive": true, or pass get_secret_value() if it may be read.'
+    "a pydantic secret is in a field that the schema does not mark as personal. Declare"
+    ' the field with a secret type, or mark it with "x-gdpr-sensitive": true. If the value'
+    " may be sent in plaintext, pass the result of get_secret_value()."
 )
 
 
@@ -582,13 +587,16 @@ def _check_round_trip(definition: Any) -> None:
             for key, below in node.items():
                 refuse(below, f"{member}.{key}")
         elif is_name and kind in _NOT_KEY_TYPES:
-            raise ValueError(f"{member}: a {kind} cannot be the name of a member.")
+            raise ValueError(
+                f"{member}: a {kind} cannot be a dictionary key in JSON. Use a string as the key."
+            )
         elif kind in ("enum", "literal"):
             for value in _lost_values(node, is_name=is_name):
-                where = "the name of a member" if is_name else "JSON"
+                where = "a dictionary key" if is_name else "JSON"
                 raise ValueError(
-                    f"{member}: pydantic does not read {value!r} back from {where}. Take a text in its place,"
-                    " or add a pydantic.BeforeValidator that reads it."
+                    f"{member}: pydantic cannot read the value {value!r} back from {where}."
+                    " Use a string instead, or add a pydantic.BeforeValidator that converts"
+                    " it."
                 )
         elif kind == "definition-ref":
             reference = node["schema_ref"], is_name
@@ -626,8 +634,8 @@ def _refuse_lost_marks(definition: type[Any], library: _Library) -> None:
     for member, annotation in _annotations(definition, "", set()):
         if any(is_on and carrier != library.name for carrier, is_on in _marks_in([annotation])):
             raise ValueError(
-                f"the mark of {member} does not reach the schema, which {library.name} makes."
-                f" Write it as {library.how_to_mark}."
+                f"the x-gdpr annotation of {member} is missing from the schema that"
+                f" {library.name} generates. Write it as {library.how_to_mark}."
             )
     if library.name == "pydantic":
         _refuse_replaced_marks(definition, set())
@@ -638,7 +646,8 @@ def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -
     with suppress(NameError):  # A class with a schema may have unresolvable type hints.
         for member in _unmarked_members(definition, fields):
             raise ValueError(
-                f"the mark of {member} is not in the class's 'schema'. Write it there."
+                f"the x-gdpr annotation of {member} is missing from the class's 'schema'"
+                " attribute. Add the annotation to the schema."
             )
 
 
@@ -679,9 +688,10 @@ def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
         return
     for member in _unmarked_members(kind, fields):
         raise ValueError(
-            f"the mark of {member} does not reach the schema: a serializer, WithJsonSchema or SkipJsonSchema"
-            f" replaces its type. Mark the member that is written, as {_Pydantic.how_to_mark}; with False"
-            " where nothing personal is written of it."
+            f"the x-gdpr annotation of {member} is missing from the schema, because a"
+            " serializer, WithJsonSchema or SkipJsonSchema replaces the field's type."
+            f" Annotate the serialised field with {_Pydantic.how_to_mark}. Use False instead"
+            " of True if its serialised form contains no personal data."
         )
     for name, declared in marked.items():
         if not fields.protect(f"/{name}"):

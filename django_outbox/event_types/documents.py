@@ -141,7 +141,9 @@ def wire_schema(event_type: EventType) -> dict[str, Any]:
     """Return the schema of the payload as it is sent, with each personal field encrypted."""
     sealed = {
         **SEALED_MEMBER,
-        "description": "Sealed: a JWE (RFC 7516), A256KW and A256GCM, of the member's JSON.",
+        "description": (
+            "Encrypted: the JSON value of this field as a JWE (RFC 7516), using A256KW and A256GCM."
+        ),
         Mark.SENSITIVE.value: True,
     }
     return event_type.sensitive_fields.wire_schema(sealed)
@@ -180,7 +182,10 @@ def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
             now = new.get(topic, {}).get(version)
             name = f"{topic} version {version}"
             if now is None:
-                found.append(f"{name}: removed, but its messages may still be on their way")
+                found.append(
+                    f"{name}: removed, but messages in this version may still be waiting for"
+                    " delivery"
+                )
             else:
                 found += [f"{name}: {change}" for change in _changes(schema, now, "")]
     return found
@@ -197,7 +202,7 @@ def incompatibilities(copies: Snapshot, published: Snapshot) -> list[str]:
         for version, schema in sorted(published[topic].items()):
             name = f"{topic} version {version}"
             if version not in copies[topic]:
-                found.append(f"{name}: not registered here, so its messages are refused")
+                found.append(f"{name}: not registered here, so this service rejects its messages")
             else:
                 found += [
                     f"{name}: {each}" for each in _changes(copies[topic][version], schema, "")
@@ -232,8 +237,8 @@ def _property_changes(old: Mapping[str, Any], new: Mapping[str, Any], at: str) -
     for name in sorted(set(after) - set(before)):
         if closed:
             yield (
-                f"{at}/{escape_step(name)}: added, but the published schema refuses members that"
-                " it does not name"
+                f"{at}/{escape_step(name)}: added, but the published schema does not allow"
+                " additional fields"
             )
     yield from _named_changes(before, {name: after[name] for name in after if name in before}, at)
 
@@ -248,6 +253,9 @@ def _named_changes(old: Mapping[str, Any], new: Mapping[str, Any], at: str) -> I
 
 def _required_changes(old: list[str], new: list[str], at: str) -> Iterator[str]:
     for name in sorted(set(new) - set(old)):
-        yield f"{at}: {name!r} is now required, but messages without it may still be on their way"
+        yield (
+            f"{at}: {name!r} is now required, but messages without it may still be waiting for"
+            " delivery"
+        )
     for name in sorted(set(old) - set(new)):
         yield f"{at}: {name!r} is no longer required, but consumers may rely on it"

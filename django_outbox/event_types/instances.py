@@ -63,5 +63,5 @@ def _instance(message: Message, kind: Any, event_type: EventType) -> Any:
     except UnreadablePayload as error:
         is_declared = error.field in event_type.sensitive_fields.names
         what = f"/{escape_step(error.field)}" if is_declared else "the payload"
-    reason = f"{kind.__name__} refuses {what}, although it fits the schema"
+    reason = f"{kind.__name__} rejects {what}, although the payload matches the schema"
     raise InvalidReceivedPayload(message.topic, event_type.version, reason)

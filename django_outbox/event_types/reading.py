@@ -179,7 +179,7 @@ def _check(message: Message, version: int, payload: Any, *, opened: bool) -> Non
 def _refuse_forbidden(message: Message, received: EventType, payload: Any) -> None:
     __traceback_hide__ = True
     for member in received.sensitive_fields.members(payload, Mark.FORBIDDEN):
-        reason = f"{member.shown} must not be sent at all"
+        reason = f"{member.shown} must not be sent, because the schema marks it as forbidden"
         raise InvalidReceivedPayload(message.topic, received.version, reason)
 
 

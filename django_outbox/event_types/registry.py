@@ -189,7 +189,9 @@ def _make(
     normalisers: tuple[str, ...],
 ) -> EventType:
     if type(version) is not int or not 1 <= version <= 32_767:
-        raise InvalidEventType(topic, version, "a version is a whole number from 1 to 32,767.")
+        raise InvalidEventType(
+            topic, version, "the version must be a whole number from 1 to 32,767."
+        )
     if problem := form_problem(topic):
         raise InvalidEventType(topic, version, f"the topic {problem}")
     try:
@@ -205,7 +207,7 @@ def _make(
         for name, pointer in pointers.items():
             _check_pointer(fields, name, pointer)
         if wrong := unknown(normalisers):
-            raise ValueError(f"index_normalisers: there is no {wrong[0]!r}.")
+            raise ValueError(f"index_normalisers contains the unknown normaliser {wrong[0]!r}.")
     except ValueError as error:
         raise InvalidEventType(topic, version, str(error)) from None
     return EventType(
@@ -225,13 +227,16 @@ def _check_pointer(fields: SensitiveFields, name: str, pointer: str) -> None:
     if not pointer:
         return
     if not (pointer.startswith("/") and fields.describe(pointer)):
-        raise ValueError(f"{name}={pointer!r} is no member that the schema describes.")
+        raise ValueError(
+            f"{name}={pointer!r} does not point to a field in the schema. Use a JSON pointer"
+            " such as '/customer/id'."
+        )
     if name == "index_by" and fields.cover(pointer, Mark.FORBIDDEN):
         raise ValueError(f"{name}={pointer!r} is marked {Mark.FORBIDDEN}.")
     if name != "index_by" and fields.cover(pointer, Mark.SENSITIVE):
         raise ValueError(
-            f"{name}={pointer!r} is marked {Mark.SENSITIVE}, but what orders messages travels"
-            " readable. Use an id that says nothing about a person."
+            f"{name}={pointer!r} is marked {Mark.SENSITIVE}, but the values that order"
+            " messages are sent in plaintext. Use a field that contains no personal data."
         )
 
 

@@ -74,9 +74,9 @@ class SealedMember(dict[str, str]):
     def refuse(self, *args: object) -> NoReturn:
         """Raise ``UnknownKey``, which says how to get the missing key."""
         raise UnknownKey(
-            f"belongs to {self.source!r} and is missing here. Ask that service for what manage.py outbox_keys"
-            f" export --topic {self.topic} --kid {self.kid} prints, and put it into"
-            f' OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{self.topic}"].',
+            f"belongs to {self.source!r} and is missing here. Ask that service to run"
+            f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid}, and add"
+            f' the output to OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{self.topic}"].',
             kid=self.kid,
         )
 

@@ -93,7 +93,9 @@ def open_members(
         if member.is_secret and sealed in UNSEALED_SECRETS:
             continue
         if not is_wrapper(sealed):
-            raise PlaintextFound("a member that must be sealed is not.", place=member.shown)
+            raise PlaintextFound(
+                "a field that must be encrypted is in plaintext.", place=member.shown
+            )
         try:
             clear = open_member(
                 sealed[WRAPPER],
@@ -115,7 +117,9 @@ def open_members(
         try:
             member.replace(json.loads(clear))
         except (ValueError, RecursionError):
-            raise DecryptionFailed("the sealed member holds no JSON.", place=member.shown) from None
+            raise DecryptionFailed(
+                "the decrypted field is not valid JSON.", place=member.shown
+            ) from None
     return are_open
 
 

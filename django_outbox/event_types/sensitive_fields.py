@@ -124,7 +124,8 @@ class SensitiveFields:
         self._refuse_marks_without_effect()
         if self._root.marks:
             raise ValueError(
-                "a mark belongs on members, not on the whole payload. Mark each that is personal."
+                "an x-gdpr annotation cannot be applied to the whole payload. Annotate each"
+                " personal field instead."
             )
         self._refuse_half_marked()
 
@@ -235,19 +236,24 @@ class SensitiveFields:
     def _resolve(self, reference: str) -> Any:
         reference = local_reference(reference, self._schema)
         if not reference.startswith("#"):
-            raise ValueError(f"$ref {reference!r} leaves the document; copy it under $defs.")
+            raise ValueError(
+                f"$ref {reference!r} refers to another document. Copy the referenced schema into"
+                " $defs."
+            )
         if reference != "#" and not reference.startswith("#/"):
             for _, node, _ in schema_objects(self._schema):
                 if any(node.get(key) == reference[1:] for key in ANCHORS):
                     return node
-            raise ValueError(f"$ref {reference!r} points to nothing.")
+            raise ValueError(f"$ref {reference!r} refers to a definition that does not exist.")
         found: Any = self._schema
         for step in reference.split("/")[1:]:
             name = unescape_step(step)
             try:
                 found = found[int(name)] if isinstance(found, list) else found[name]
             except (KeyError, IndexError, ValueError):
-                raise ValueError(f"$ref {reference!r} points to nothing.") from None
+                raise ValueError(
+                    f"$ref {reference!r} refers to a definition that does not exist."
+                ) from None
         return found
 
     # Checks that run when an event type is registered.
@@ -257,8 +263,8 @@ class SensitiveFields:
         for where, node, _ in schema_objects(self._schema):
             if node is not self._schema and isinstance(node.get("$id"), str):
                 raise ValueError(
-                    f"at '#{where}' stands a schema with an $id of its own; take the $id out, and"
-                    " refer to it by its place."
+                    f"at '#{where}': a nested schema cannot have its own $id. Remove the"
+                    " $id, and refer to the schema by its JSON pointer."
                 )
 
     def _refuse_marks_without_effect(self) -> None:
@@ -274,16 +280,18 @@ class SensitiveFields:
                     continue
                 if key != mark:
                     raise ValueError(
-                        f"at '#{where}': {key!r} marks nothing. Write \"{mark}\": true, or give a"
-                        " keyword of your own another name."
+                        f"at '#{where}': {key!r} looks like a misspelt annotation and has no"
+                        f' effect. Write "{mark}": true, or rename the keyword if it is your'
+                        " own."
                     )
                 if value is not True:
                     raise ValueError(f"at '#{where}': {mark} must be true or false.")
                 if id(node) not in self._reached:
                     raise ValueError(
-                        f"at '#{where}': {mark} stands where it cannot be acted upon (under 'not',"
-                        " 'contains', 'propertyNames', or in an unused definition, say). Mark the"
-                        " member itself, under 'properties' or 'items'."
+                        f"at '#{where}': {mark} has no effect in this part of the schema"
+                        " (for example under 'not', 'contains' or 'propertyNames', or in an"
+                        " unused definition). Annotate the field itself, under 'properties'"
+                        " or 'items'."
                     )
 
     def _refuse_half_marked(self) -> None:
@@ -298,8 +306,8 @@ class SensitiveFields:
             for mark in Mark:
                 if len({mark in marks for marks in each}) == 2:
                     raise ValueError(
-                        f"the member {shown} is marked {mark} in one place of the schema and"
-                        " described without the mark in another; mark it in both."
+                        f"the field {shown} is marked {mark} in one part of the schema, but"
+                        " not in another part that also describes it. Mark it in both."
                     )
             waiting += [(f"{shown}/{step}", below) for step, below in position.below()]
 

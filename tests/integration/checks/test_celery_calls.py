@@ -45,7 +45,7 @@ def test_arguments_cannot_be_sealed_without_a_key(ids, outbox_settings, settings
     [
         ({"EXCLUDE": "reports.*"}, "must be a list of patterns"),
         ({"EXCLUDE": ["reports..*"]}, "words separated by dots"),
-        ({"OUTSIDE_TRANSACTION": "ignore"}, "none of 'send', 'enqueue', 'error'"),
+        ({"OUTSIDE_TRANSACTION": "ignore"}, "'send', 'enqueue', 'error'"),
         ({"SEALED": True}, "Did you mean 'SEAL'?"),
     ],
 )

@@ -58,7 +58,7 @@ def test_a_wrong_setting_says_what_to_do_where_no_check_has_run(outbox_settings,
 @pytest.mark.parametrize(
     ("keys", "advice"),
     [
-        ({"ROUTES": [("#", {"ordering": "Strict"})]}, "none of 'strict', 'relaxed', 'none'"),
+        ({"ROUTES": [("#", {"ordering": "Strict"})]}, "'strict', 'relaxed', 'none'"),
         ({"ROUTES": [("a..b", {})]}, "words separated by dots"),
         ({"RETENTION": {"published": False}}, "a timedelta or a number of seconds"),
     ],

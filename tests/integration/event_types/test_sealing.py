@@ -294,9 +294,7 @@ def test_an_upcaster_that_makes_an_invalid_payload_is_found(database):
 
 def test_a_version_newer_than_any_known_is_set_aside(database):
     row = enqueued()
-    with pytest.raises(
-        UnknownSchemaVersion, match=r"version 7 of 'customer.registered'.*version 1"
-    ):
+    with pytest.raises(UnknownSchemaVersion, match=r"version 7 of 'customer.registered'.* 1\b"):
         handled(travelled(row, schema_version=7))
 
 

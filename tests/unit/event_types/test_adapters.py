@@ -213,7 +213,7 @@ class ModelWithComputedMeta(pydantic.BaseModel):
     ],
 )
 def test_a_mark_that_would_be_lost_stops_registration(definition, member, instead):
-    with pytest.raises(InvalidEventType, match=f"mark of {member} .* Write it as .*{instead}"):
+    with pytest.raises(InvalidEventType, match=f" {member} .*{instead}"):
         registered(definition)
 
 
@@ -264,7 +264,7 @@ def model_with(member: Any) -> Any:
     ],
 )
 def test_a_mark_in_a_type_whose_schema_is_replaced_stops_registration(member, named):
-    with pytest.raises(InvalidEventType, match=f"mark of {named} .*serializer.* Mark the member"):
+    with pytest.raises(InvalidEventType, match=f" {named} .*WithJsonSchema.*json_schema_extra"):
         registered(model_with(member))
 
 
@@ -294,7 +294,7 @@ def test_a_mark_beside_a_schema_that_lacks_it_stops_registration():
         schema = {"properties": {"name": name}}
         return dataclasses.make_dataclass("Own", [("name", Name)], namespace={"schema": schema})
 
-    with pytest.raises(InvalidEventType, match=r"mark of Own.name .* 'schema'"):
+    with pytest.raises(InvalidEventType, match=r"Own.name .* 'schema'"):
         registered(with_schema({}))
     assert registered(with_schema(MARK)).has_personal
 
@@ -461,7 +461,7 @@ class Bare(pydantic.RootModel[pydantic.SecretStr]):
     ("definition", "reason"),
     [
         (Denied, "/properties/pin.*marked as not personal"),
-        (NamedBySecrets, "/properties/pins/propertyNames.*cannot be acted upon"),
+        (NamedBySecrets, "/properties/pins/propertyNames.*no effect"),
         (Bare, "whole payload"),
     ],
 )

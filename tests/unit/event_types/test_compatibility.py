@@ -60,7 +60,7 @@ def test_a_new_member_breaks_consumers_of_a_closed_schema():
     old = {"a.b": {"1": {**SCHEMA, "additionalProperties": False}}}
     new = copy.deepcopy(old)
     new["a.b"]["1"]["properties"]["note"] = {"type": "string"}
-    assert "refuses members" in breaking_changes(old, new)[0]
+    assert "additional fields" in breaking_changes(old, new)[0]
 
 
 def test_a_version_may_be_added_but_not_removed():

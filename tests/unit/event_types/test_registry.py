@@ -105,11 +105,11 @@ def test_the_same_version_by_two_classes_is_refused():
         (BySchema, {"version": 0}, "from 1 to"),
         (BySchema, {"version": 1.5}, "whole number"),
         (BySchema, {"version": True}, "whole number"),
-        (BySchema, {"index_by": "/nothing"}, "no member"),
-        (BySchema, {"index_by": "name"}, "no member"),
-        (BySchema, {"index_by": "/²"}, "no member"),
-        (BySchema, {"aggregate_id": "/name"}, "orders messages"),
-        (BySchema, {"sequence": "/name"}, "orders messages"),
+        (BySchema, {"index_by": "/nothing"}, "index_by='/nothing'"),
+        (BySchema, {"index_by": "name"}, "index_by='name'"),
+        (BySchema, {"index_by": "/²"}, "index_by='/²'"),
+        (BySchema, {"aggregate_id": "/name"}, "aggregate_id=.*x-gdpr-sensitive"),
+        (BySchema, {"sequence": "/name"}, "sequence=.*x-gdpr-sensitive"),
     ],
 )
 def test_a_faulty_event_type_is_refused_and_named(definition, options, reason):

@@ -130,18 +130,18 @@ def test_forbidden_members_are_found_apart_from_sensitive_ones():
         (obj(a={"x-gdpr-sensitive": "yes"}), "'#/properties/a'.* true or false"),
         (obj(a={"x-gdpr-forbidden": 1}), "'#/properties/a'.* true or false"),
         ({"$defs": {"A": {"x-gdpr-sensitive": "true"}}}, r"'#/\$defs/A'.* true or false"),
-        ({"not": obj(a=PERSONAL)}, "'#/not/properties/a'.*cannot be acted upon"),
-        (obj(a={"type": "array", "contains": PERSONAL}), "a/contains'.*cannot be acted upon"),
-        ({"propertyNames": PERSONAL}, "cannot be acted upon"),
-        ({"$defs": {"A": PERSONAL}}, "cannot be acted upon"),
-        (obj(a={"contentSchema": obj(b=PERSONAL)}), "cannot be acted upon"),
-        ({"properties": {"x-gdpr-sensitive": True, "a": {}}}, "cannot be acted upon"),
+        ({"not": obj(a=PERSONAL)}, "'#/not/properties/a'.*no effect"),
+        (obj(a={"type": "array", "contains": PERSONAL}), "a/contains'.*no effect"),
+        ({"propertyNames": PERSONAL}, "no effect"),
+        ({"$defs": {"A": PERSONAL}}, "no effect"),
+        (obj(a={"contentSchema": obj(b=PERSONAL)}), "no effect"),
+        ({"properties": {"x-gdpr-sensitive": True, "a": {}}}, "no effect"),
         # The same object is marked in vain here, whatever it does there.
         (obj(a=PERSONAL, b={"contains": PERSONAL}), "'#/properties/b/contains'"),
-        ({**obj(a={"type": "string"}), "allOf": [obj(a=PERSONAL)]}, "member /a .*in both"),
-        (obj(a={"$ref": "https://elsewhere.example/schema"}), "leaves the document"),
-        (obj(a={"$ref": "#/$defs/nothing"}), "points to nothing"),
-        (obj(a={"$id": "https://example.com/a", **PERSONAL}), r"\$id of its own"),
+        ({**obj(a={"type": "string"}), "allOf": [obj(a=PERSONAL)]}, " /a .*x-gdpr-sensitive"),
+        (obj(a={"$ref": "https://elsewhere.example/schema"}), r"elsewhere\.example.*\$defs"),
+        (obj(a={"$ref": "#/$defs/nothing"}), r"\$ref '#/\$defs/nothing'"),
+        (obj(a={"$id": "https://example.com/a", **PERSONAL}), r"'#/properties/a'.*\$id"),
     ],
 )
 def test_a_mark_that_cannot_be_acted_upon_is_refused(schema, reason):
@@ -173,7 +173,7 @@ def test_a_mark_that_cannot_be_acted_upon_is_refused(schema, reason):
     ],
 )
 def test_a_misspelt_mark_is_refused_wherever_it_stands(within, keyword, value):
-    with pytest.raises(ValueError, match=f'{keyword!r} marks nothing. Write "x-gdpr-[sf]'):
+    with pytest.raises(ValueError, match=f'{keyword!r} .* "x-gdpr-[sf]'):
         SensitiveFields(within({"type": "string", keyword: value}))
 
 
