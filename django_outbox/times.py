@@ -72,7 +72,9 @@ def duration(text: str) -> timedelta:
             return timedelta(**{_UNITS[found[2].lower() or "s"]: float(found[1])})
     except OverflowError:
         pass
-    raise ArgumentTypeError(f"{text!r} is no duration: write 90s, 15m, 2h, 3d or 1w")
+    raise ArgumentTypeError(
+        f"{text!r} is not a valid duration. Use a value such as 90s, 15m, 2h, 3d or 1w."
+    )
 
 
 def moment_or_age(text: str) -> datetime | timedelta:
@@ -90,7 +92,8 @@ def moment_or_age(text: str) -> datetime | timedelta:
         day = found = None
     if found is None:
         raise ArgumentTypeError(
-            f"{text!r} is no time: write 2026-12-01, 2026-12-01T08:30+01:00, or an age as 2h or 3d"
+            f"{text!r} is not a valid time. Use a date such as 2026-12-01, a timestamp such"
+            " as 2026-12-01T08:30+01:00, or an age such as 2h or 3d."
         )
     if timezone.is_aware(found):
         return found
@@ -98,7 +101,8 @@ def moment_or_age(text: str) -> datetime | timedelta:
     # A day begins where its clock does, also where midnight is left out or comes twice.
     if day is None and first.utcoffset() != second.utcoffset():
         raise ArgumentTypeError(
-            f"{text!r} does not exist or comes twice, because the clocks are changed then: write it with"
-            f" its offset, as {first.isoformat()} or {second.isoformat()}"
+            f"{text!r} does not exist or is ambiguous because of a daylight saving time"
+            f" change. Add the UTC offset, for example {first.isoformat()} or"
+            f" {second.isoformat()}."
         )
     return first

@@ -72,15 +72,15 @@ class MessageAction:
         parts = [str(self.done % done.changed)]
         if done.in_flight:
             text = ngettext(
-                "%d is in flight and was left alone.",
-                "%d are in flight and were left alone.",
+                "%d is in flight and was skipped.",
+                "%d are in flight and were skipped.",
                 done.in_flight,
             )
             parts.append(text % done.in_flight)
         if done.others:
             text = ngettext(
-                "%d is in another state and was left alone.",
-                "%d are in other states and were left alone.",
+                "%d is in another state and was skipped.",
+                "%d are in other states and were skipped.",
                 done.others,
             )
             parts.append(text % done.others)
@@ -94,8 +94,9 @@ ACTIONS = {
             REQUEUE,
             gettext_lazy("Requeue"),
             gettext_lazy(
-                "Dead messages become pending again, their attempts forgotten, and those that wait"
-                " for their next try have it now. Mend the cause first, or they fail again."
+                "Dead messages become pending again, and their attempt count is reset. Messages"
+                " that are waiting for a retry are retried now. Fix the cause first, or the"
+                " messages will fail again."
             ),
             ngettext_lazy("%d message requeued.", "%d messages requeued."),
             frozenset({MessageState.DEAD, MessageState.RETRYING}),
@@ -104,8 +105,8 @@ ACTIONS = {
             DISCARD,
             gettext_lazy("Discard"),
             gettext_lazy(
-                "Nobody will receive these messages, and they cannot be requeued. What they blocked"
-                " goes on. The reason is kept with each message."
+                "These messages will not be sent, and they cannot be requeued later. Messages"
+                " that they were blocking will be sent. The reason is stored with each message."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
             frozenset(
@@ -122,9 +123,10 @@ ACTIONS = {
             REPLAY,
             gettext_lazy("Replay"),
             gettext_lazy(
-                "Published messages are sent again to every consumer, under the same message ids:"
-                " consumers with an inbox skip what they still remember. A Celery task runs again, so a filter"
-                " takes it only by its id, its correlation id or its topic."
+                "Published messages are sent again to every consumer with their original"
+                " message ids. A consumer skips a message that is still recorded in its inbox."
+                " A replayed Celery task runs again, so a filter includes Celery tasks only if"
+                " it selects them by message id, correlation id or topic."
             ),
             ngettext_lazy("%d message replayed.", "%d messages replayed."),
             frozenset({MessageState.PUBLISHED}),
@@ -139,7 +141,9 @@ class ReasonForm(forms.Form):
     reason = forms.CharField(
         label=gettext_lazy("Reason"),
         max_length=500,
-        help_text=gettext_lazy("Kept in the admin log: write no personal data into it."),
+        help_text=gettext_lazy(
+            "The reason is stored in the admin log. Do not include personal data."
+        ),
         widget=forms.TextInput(attrs={"class": "vTextField", "autocomplete": "off"}),
     )
 
@@ -162,7 +166,7 @@ class Chosen:
         if "filters" in form:
             selection = selection_in(form.get("filters", ""))
             if selection is None:
-                raise BadRequest("the filters cannot be read")
+                raise BadRequest("The submitted filters are not valid.")
             up_to = form.get("up_to")
             return cls((), selection, _number(up_to) if up_to else None, bool(form.get("has_rest")))
         return cls(chosen_ids(form))
@@ -264,7 +268,7 @@ def chosen_ids(form: QueryDict) -> tuple[int, ...]:
     """The rows that are ticked. Raises ``BadRequest`` for none, and for more than a form of ours has."""
     ids = tuple(map(_number, form.getlist(ACTION_CHECKBOX_NAME)))
     if not 0 < len(ids) <= CHOSEN:
-        raise BadRequest(f"between 1 and {CHOSEN} rows can be chosen")
+        raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
     return ids
 
 
@@ -272,9 +276,9 @@ def _number(text: object) -> int:
     try:
         number = int(str(text))
     except ValueError:
-        raise BadRequest("not a number") from None
+        raise BadRequest("The row id is not a number.") from None
     if not 0 <= number < 2**63:
-        raise BadRequest("not the number of a row")
+        raise BadRequest("The row id is out of range.")
     return number
 
 
@@ -340,7 +344,10 @@ def _apply(
     level = messages.SUCCESS if done.changed else messages.WARNING
     admin.message_user(request, action.report(done), level)
     if chosen.has_rest:
-        rest = _("That was not all that may match. What is left is below: go on from there.")
+        rest = _(
+            "More messages may match the filter. The remaining ones are listed below."
+            " Repeat the action for them."
+        )
         admin.message_user(request, rest, messages.WARNING)
         back = admin.list_address(chosen.rest)
     return HttpResponseRedirect(back)
@@ -356,7 +363,7 @@ def _chosen(admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -
         chosen = Chosen.read(request.POST)
     if chosen.selection is not None and chosen.selection.state not in action.offered_on:
         # No admin page posts this, and no index serves a search for two states at once.
-        raise BadRequest(f"{action.name}: not for everything of that state")
+        raise BadRequest(f"The action {action.name!r} is not available for messages in this state.")
     return chosen
 
 

@@ -62,7 +62,7 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
         + (f"\n{which}" if len(which) > _OBJECT_NAME_LENGTH else ""),
     )
     logger.info(
-        "%s by user %s: entry %d of the admin log has the messages",
+        "%s by user %s: entry %d of the admin log identifies the messages",
         what,
         request.user.pk,
         entry.pk,

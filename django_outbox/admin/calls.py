@@ -68,10 +68,16 @@ class ResolveForm(ReasonForm):
     field_order = ("effect", "outcome", "reason")
 
     effect = forms.ChoiceField(
-        label=_("What became of it?"),
+        label=_("Did the call take effect?"),
         choices=[
-            ("yes", _("It took effect. It is never made again.")),
-            ("no", _("It had no effect. The next delivery of its message makes it again.")),
+            ("yes", _("It took effect. The call will not be repeated.")),
+            (
+                "no",
+                _(
+                    "It had no effect. The call will be repeated when its message is delivered"
+                    " again."
+                ),
+            ),
         ],
         widget=forms.RadioSelect,
     )
@@ -79,8 +85,9 @@ class ResolveForm(ReasonForm):
         label=_("Outcome, if it took effect"),
         required=False,
         help_text=_(
-            'What the consumer\'s function would have returned, as JSON: {"id": "ch_17"}. Later deliveries get'
-            " it. Empty where nobody knows: they get None."
+            "The value that the call would have returned, as JSON, for example"
+            ' {"id": "ch_17"}. The consumer receives this value when the message is'
+            " delivered again. If you leave the field empty, the consumer receives None."
         ),
         widget=forms.Textarea(attrs={"rows": 3, "class": "vLargeTextField"}),
     )
@@ -156,7 +163,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         """The key by which the other system knows the call."""
         return idempotency_key(call.message_id, call.name)
 
-    @admin.action(description=_("Say what became of selected…"), permissions=["resolve"])
+    @admin.action(description=_("Record the outcome of selected calls…"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
         """Show the page that resolves the selected calls."""
         return resolve_page(self, request, queryset)
@@ -176,7 +183,7 @@ def resolve_page(
     found = list(chosen.unresolved().order_by("pk")[: MOST + 1])
     calls = found[:MOST]
     if not calls:
-        words = gettext("No call was chosen whose outcome is unknown.")
+        words = gettext("None of the selected calls has an unknown outcome.")
         admin.message_user(request, words, messages.WARNING)
         return HttpResponseRedirect(admin.list_address())
     form = ResolveForm(request.POST if "confirmed" in request.POST else None)
@@ -184,7 +191,7 @@ def resolve_page(
         del form.fields["outcome"]  # each has its own
     if not form.is_valid():
         keys = [(call, idempotency_key(call.message_id, call.name)) for call in calls]
-        context = {"title": gettext("What became of it?"), "calls": keys, "form": form}
+        context = {"title": gettext("Did the call take effect?"), "calls": keys, "form": form}
         return admin.respond(request, "resolve.html", context | {"has_rest": len(found) > MOST})
     took_effect = form.cleaned_data["effect"] == "yes"
     reason, outcome = form.cleaned_data["reason"], form.cleaned_data.get("outcome")
@@ -193,8 +200,9 @@ def resolve_page(
     logged = chosen.filter(pk__in=[call.pk for call in calls])
     number = resolve(logged, took_effect=took_effect, outcome=outcome, reason=reason)
     words = ngettext(
-        "%d call resolved. Now replay its message: the consumer goes on from there.",
-        "%d calls resolved. Now replay their messages: the consumers go on from there.",
+        "%d call resolved. Now replay its message so that the consumer can finish processing it.",
+        "%d calls resolved. Now replay their messages so that the consumers can finish"
+        " processing them.",
         number,
     )
     admin.message_user(request, words % number, messages.SUCCESS)

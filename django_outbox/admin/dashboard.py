@@ -113,8 +113,8 @@ def advice(stats: Stats) -> list[Advice]:
         Advice(
             "success",
             _(
-                "Nothing is stuck: no message is late or dead, no call to another system is open, and the"
-                " relays are at work."
+                "Nothing is stuck: no message is late or dead, no call to another system has an"
+                " unknown outcome, and the relays are running."
             ),
         )
     ]
@@ -127,9 +127,10 @@ def _of_state(state: MessageState, level: str, text: str, link: str) -> Advice:
 def _relays_missing(stats: Stats) -> Iterator[Advice]:
     for relay in stats.relays_missing:
         text = _(
-            "The relay %(name)s has vanished: it was killed, or its machine is gone. It was last seen at"
-            " %(time)s, and none has started since. What it had in flight goes out once its lease is over;"
-            " start outbox_relay again where it ran."
+            "The relay %(name)s has disappeared: it was killed, or its host is down. It was"
+            " last seen at %(time)s, and no relay has started since. The messages that it"
+            " was publishing will be sent when their leases expire. Start outbox_relay"
+            " again on that host."
         )
         yield Advice("warning", text % {"name": relay.name, "time": shown(relay.seen_at)})
 
@@ -139,17 +140,18 @@ def _no_relay(stats: Stats) -> Iterator[Advice]:
     waiting = Count(ready.number + retrying.number, ready.is_estimate or retrying.is_estimate)
     if not waiting.number:
         text = _(
-            "No relay is at work. Nothing is due, but nothing would be sent: start outbox_relay."
+            "No relay is running. No message is due now, but new messages will not be sent."
+            " Start outbox_relay."
         )
         yield Advice("warning", text)
         return
     text = ngettext(
-        "No relay is at work, and %s message waits: start outbox_relay.",
-        "No relay is at work, and %s messages wait: start outbox_relay.",
+        "No relay is running, and %s message is waiting. Start outbox_relay.",
+        "No relay is running, and %s messages are waiting. Start outbox_relay.",
         waiting.number,
     )
     seen = max((relay.seen_at for relay in stats.relays), default=None)
-    last = _("The last one was seen at %(time)s.") % {"time": shown(seen)} if seen else ""
+    last = _("A relay was last seen at %(time)s.") % {"time": shown(seen)} if seen else ""
     yield Advice("error", f"{text % waiting} {last}".rstrip())
 
 
@@ -158,13 +160,16 @@ def _brokers(stats: Stats) -> Iterator[Advice]:
         seen = [r for r in stats.relays_alive if alias in r.open_breakers]
         reason = next((r.open_breakers[alias] for r in seen if r.open_breakers[alias]), "")
         since = min((r.open_since[alias] for r in seen if alias in r.open_since), default=None)
-        text = _("The broker of '%(alias)s' takes no messages") % {"alias": alias}
+        text = _("The broker of the publisher '%(alias)s' has not accepted messages") % {
+            "alias": alias
+        }
         if since is not None:
             text += " " + _("since %(since)s") % {"since": shown(since)}
         text += f": {reason}. " if reason else ". "
         text += _(
-            "There is nothing to press: messages wait, no attempt is charged, and the relay goes on"
-            " by itself once the broker answers."
+            "You do not need to requeue anything. The messages stay in the outbox, no"
+            " attempts are counted, and the relay resumes automatically when the broker is"
+            " available."
         )
         yield Advice("error", text)
 
@@ -172,52 +177,56 @@ def _brokers(stats: Stats) -> Iterator[Advice]:
 def _dead(stats: Stats) -> Iterator[Advice]:
     dead = stats.counts[MessageState.DEAD]
     text = ngettext(
-        "%s dead message waits for you: mend the cause, then requeue or discard it.",
-        "%s dead messages wait for you: mend the cause, then requeue or discard them.",
+        "%s dead message needs attention. Fix the cause, then requeue or discard it.",
+        "%s dead messages need attention. Fix the cause, then requeue or discard them.",
         dead.number,
     )
-    yield _of_state(MessageState.DEAD, "error", text % dead, _("Look at them"))
+    yield _of_state(MessageState.DEAD, "error", text % dead, _("View these messages"))
 
 
 def _dead_letters(stats: Stats) -> Iterator[Advice]:
     for queue, number in stats.dead_letters.items():
         if number:
             text = ngettext(
-                "A consumer of this service has given up %(number)s message, which waits in %(queue)s.",
-                "Consumers of this service have given up %(number)s messages, which wait in %(queue)s.",
+                "A consumer of this service could not process %(number)s message, which is now"
+                " in %(queue)s.",
+                "Consumers of this service could not process %(number)s messages, which are now"
+                " in %(queue)s.",
                 number,
             )
             words = text % {"number": formats.number_format(number), "queue": queue}
             path = f"dead-letters/?{urlencode({'queue': queue})}"
-            yield Advice("error", words, path, _("Look at them"))
+            yield Advice("error", words, path, _("View these messages"))
 
 
 def _calls(stats: Stats, level: str) -> Iterator[Advice]:
     count, oldest = stats.calls.count, stats.calls.oldest or timedelta(0)
     text = ngettext(
-        "%(number)s call to another system has no known outcome, for %(time)s: it may have taken effect.",
+        "%(number)s call to another system has had an unknown outcome for %(time)s. It"
+        " may have taken effect.",
         "%(number)s calls to other systems have no known outcome, the oldest for %(time)s: they may have"
         " taken effect.",
         count.number,
     )
     text += " " + _(
-        "Where the consumer has a look_up, replay the message: it finds out. Elsewhere ask the other"
-        " system, and say here what became of it."
+        "If the call has a look_up function, replay the message and the consumer will"
+        " look up the outcome. Otherwise, check the other system and record the outcome"
+        " here."
     )
     words = text % {"number": count, "time": in_words(oldest)}
-    yield Advice(level, words, "", _("See which"), is_of_calls=True)
+    yield Advice(level, words, "", _("View these calls"), is_of_calls=True)
 
 
 def _too_old(stats: Stats) -> Iterator[Advice]:
     time = {"time": in_words(stats.oldest_due or timedelta(0))}
     if first := blocking_the_oldest(every_message()):
         text = _("The oldest due message has waited for %(time)s, behind one that failed.") % time
-        yield Advice("warning", text, f"{first.pk}/change/", _("See that one"))
+        yield Advice("warning", text, f"{first.pk}/change/", _("View the failed message"))
         return
     text = _("The oldest due message has waited for %(time)s.") % time
     if stats.relays_alive and not stats.broker_down:
-        text += " " + _("The relays do not keep up, or do not take its topic.")
-    yield _of_state(MessageState.READY, "warning", text, _("See what waits"))
+        text += " " + _("The relays do not keep up, or none of them publishes its topic.")
+    yield _of_state(MessageState.READY, "warning", text, _("View the waiting messages"))
 
 
 def _retrying(stats: Stats) -> Iterator[Advice]:
@@ -227,7 +236,7 @@ def _retrying(stats: Stats) -> Iterator[Advice]:
         "%s messages have failed and are being tried again.",
         retrying.number,
     )
-    yield _of_state(MessageState.RETRYING, "warning", text % retrying, _("See why"))
+    yield _of_state(MessageState.RETRYING, "warning", text % retrying, _("View the errors"))
 
 
 def _blocked(stats: Stats) -> Iterator[Advice]:
@@ -237,7 +246,7 @@ def _blocked(stats: Stats) -> Iterator[Advice]:
         "%s messages wait for an earlier one of their aggregate.",
         blocked.number,
     )
-    yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("See which"))
+    yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("View the blocked messages"))
 
 
 #: The troubles that the dashboard shows, in their order within a level.

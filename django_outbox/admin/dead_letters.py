@@ -52,7 +52,7 @@ ACTIONS = {
     "requeue": LetterAction(
         Decision.REQUEUE,
         gettext_lazy("Requeue"),
-        ngettext_lazy("%d message is back at work.", "%d messages are back at work."),
+        ngettext_lazy("%d message requeued.", "%d messages requeued."),
     ),
     "discard": LetterAction(
         Decision.DISCARD,
@@ -133,7 +133,7 @@ def _audit_reveal(
     if not admin.may(request, _REVEAL):
         raise PermissionDenied
     if letter_id is None:
-        raise BadRequest("which letter?")
+        raise BadRequest("The id of the dead letter is missing.")
     audit_selection(request, f"{queue}: {letter_id}", _("Personal data revealed"))
 
 
@@ -149,12 +149,14 @@ def _apply(
     if "everything" in request.POST:  # that was shown, and nothing that came later
         chosen = request.POST.get("shown", "").split(",")
     if not form.is_valid() or not chosen:
-        admin.message_user(request, _("Choose letters, and say why."), messages.WARNING)
+        admin.message_user(
+            request, _("Select at least one dead letter and enter a reason."), messages.WARNING
+        )
         return HttpResponseRedirect(request.get_full_path())
     try:
         selection = Selection(message_ids=tuple(map(UUID, chosen)))
     except ValueError:
-        raise BadRequest("not the id of a letter") from None
+        raise BadRequest("The id of the dead letter is not a valid UUID.") from None
     which = f"{queue}: {', '.join(chosen)}"
     audit_selection(request, which, str(action.title), form.cleaned_data["reason"])
     visit = change(store, queue, selection, action.decision)

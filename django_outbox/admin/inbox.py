@@ -41,7 +41,7 @@ class RelayProcessAdmin(ReadOnlyAdmin[RelayProcess]):
         """The relays from the primary database, with ``is_alive`` by the database's clock."""
         return RelayProcess.objects.using(outbox_alias()).with_is_alive()
 
-    @admin.display(description=_("at work"), boolean=True)
+    @admin.display(description=_("running"), boolean=True)
     def is_at_work(self, relay: Any) -> bool:
         """Seen within the last minute, and not stopped."""
         return bool(relay.is_alive)
@@ -94,7 +94,7 @@ class ByMessageId(ReadOnlyAdmin[Row]):
     """A search box that takes a message id, or a consumer's name."""
 
     search_fields = ("message_id",)
-    search_help_text = _("A whole message id, or the name of a consumer")
+    search_help_text = _("Enter a complete message id or the name of a consumer.")
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
@@ -156,7 +156,7 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
     ordering = ("consumer", "aggregate_type", "aggregate_id")
     fields = list_display
     search_fields = ("aggregate_id",)
-    search_help_text = _("A whole aggregate, as type:id")
+    search_help_text = _("Enter a complete aggregate as type:id.")
     list_filter = (ConsumerFilter,)
     lookups = frozenset({"consumer"})
 

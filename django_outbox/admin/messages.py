@@ -125,7 +125,10 @@ def _by_aggregate_or_correlation(
             return selection
         is_complete &= found.looked_to is None
     if not is_complete:
-        told = _("More messages are pending than there was time to look through: one may be there.")
+        told = _(
+            "The search timed out before it had checked all pending messages, so a match"
+            " may have been missed."
+        )
         admin.message_user(request, told, messages.WARNING)
     return None
 
@@ -175,7 +178,9 @@ def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[Timeli
         by = _("by %(user)s") % {"user": entry.user.get_username()}
         past.append(TimelineEntry(entry.action_time, entry.get_change_message(), by, "person"))
     if message.kind == Kind.DEBEZIUM:
-        detail = _("Debezium publishes it, as soon as it has read the database's log so far")
+        detail = _(
+            "Debezium publishes the message when it reaches this point in the database's log"
+        )
         past.append(TimelineEntry(message.published_at, _("For Debezium"), detail))
     elif message.published_at is not None:
         waited = in_words(message.published_at - message.created_at)
@@ -198,26 +203,26 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
     match state_of(message):
         case MessageState.IN_FLIGHT:
             left = in_words((message.lease_expires_at or clock) - clock)
-            detail = _("%(relay)s has it, for at most %(time)s more") % {
+            detail = _("%(relay)s is publishing it, and the lease expires in %(time)s") % {
                 "relay": message.leased_by or "?",
                 "time": left,
             }
             yield TimelineEntry(message.lease_expires_at, _("In flight"), detail)
         case MessageState.DEAD:
             yield TimelineEntry(
-                None, _("Dead"), _("nobody tries it any more until it is requeued"), "bad"
+                None, _("Dead"), _("it will not be retried unless you requeue it"), "bad"
             )
         case MessageState.DISCARDED:
-            yield TimelineEntry(due, _("Discarded"), _("nobody will receive it"), "bad")
+            yield TimelineEntry(due, _("Discarded"), _("it will not be sent"), "bad")
         case MessageState.BLOCKED:
             yield TimelineEntry(
                 due, _("Blocked"), _("waits for an earlier message of its aggregate"), "bad"
             )
         case MessageState.OTHER_KIND:
-            detail = _("relays of this version take no messages of the kind “%(kind)s”") % {
+            detail = _("this project's relays do not publish messages of the kind “%(kind)s”") % {
                 "kind": message.kind
             }
-            yield TimelineEntry(due, _("For others"), detail)
+            yield TimelineEntry(due, _("Other kind"), detail)
         case MessageState.SCHEDULED:
             yield TimelineEntry(
                 due, _("Scheduled"), _("in %(time)s") % {"time": in_words(due - clock)}
@@ -226,7 +231,7 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
             detail = _("in %(time)s") % {"time": in_words(due - clock)}
             yield TimelineEntry(due, _("Next attempt"), detail)
         case MessageState.READY | MessageState.RETRYING:
-            detail = _("for %(time)s: the next relay that has room takes it") % {
+            detail = _("for %(time)s, waiting for the next available relay") % {
                 "time": in_words(clock - due)
             }
             yield TimelineEntry(due, _("Due"), detail)

@@ -71,9 +71,9 @@ def _masked(member: Member) -> SafeString:
     if not is_wrapper(member.value):
         return format_html('<span class="outbox-masked">{}</span>', MASK)
     try:
-        about = _("sealed under the key %(kid)s") % {"kid": member_kid(member.value[WRAPPER])}
+        about = _("encrypted with the key %(kid)s") % {"kid": member_kid(member.value[WRAPPER])}
     except EncryptionError:
-        about = _("sealed, and damaged")
+        about = _("encrypted, but the ciphertext is corrupt")
     return format_html(
         '<span class="outbox-masked">{} <span class="outbox-note">{}</span></span>', MASK, about
     )

@@ -97,7 +97,10 @@ class ArchiveInUse:
         try:
             if found and inspect.iscoroutine(returned := self._keep([*map(_archived, found)])):
                 returned.close()
-                raise TypeError("an async function keeps nothing unless it is awaited")
+                raise TypeError(
+                    "the archive must be a regular function, because an async function is not"
+                    " awaited"
+                )
         except Exception as error:
             # The error's text may quote messages, so only its type is reported.
             raise ArchiveFailed(self._name, len(found), error, error_message(error)) from error
@@ -119,11 +122,18 @@ def configured_archive() -> ArchiveInUse | None:
         try:
             found = found(**options)
         except TypeError as error:
-            raise ImproperlyConfiguredOutbox(f"{where} cannot be made: {error}") from error
+            raise ImproperlyConfiguredOutbox(
+                f"{where} could not be instantiated with the given options: {error}"
+            ) from error
     elif config.options:
-        raise ImproperlyConfiguredOutbox(f"{where} is no class: it takes no further options.")
+        raise ImproperlyConfiguredOutbox(
+            f"{where} is not a class, so it does not accept options. Remove all keys except"
+            " BACKEND."
+        )
     if not callable(found):
-        raise ImproperlyConfiguredOutbox(f"{where} cannot be called with a list of messages.")
+        raise ImproperlyConfiguredOutbox(
+            f"{where} cannot be called. Name a function or class that accepts a list of messages."
+        )
     return ArchiveInUse(config.backend, found)
 
 

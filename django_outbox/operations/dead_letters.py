@@ -122,7 +122,7 @@ def change(
     if visit.discarded and reason:
         # A warning is seen also where nobody has configured logging.
         logger.warning(
-            "Discarded from %r: %s. Why: %s",
+            "Discarded from the dead-letter queue %r: %s. Reason: %s",
             queue,
             messages_in_words(visit.discarded),
             reason,
@@ -140,11 +140,12 @@ def shortfall(queue: str, visit: Visit) -> str:
     """The error text for a visit that was interrupted or could not requeue letters; otherwise empty."""
     if visit.interruption:
         return (
-            f"Ended early in {queue!r}: {visit.interruption}. Nothing is lost; what was done last may be here"
-            " as well. Run this again."
+            f"Processing the queue {queue!r} was interrupted: {visit.interruption}. No"
+            " message was lost, but the last ones that were processed may still be in this"
+            " queue. Run the action again."
         )
     return " ".join(
-        f"{messages_in_words(number)} could not be put back and stay in {queue!r}: {reason}."
+        f"{messages_in_words(number)} could not be requeued and remained in {queue!r}: {reason}."
         for reason, number in visit.refused.items()
     )
 
@@ -177,4 +178,7 @@ def content(letter: DeadLetter, show: Callable[[Message], str] = _masked) -> str
     except (MalformedMessage, ValueError, RecursionError) as error:
         why = str(error) if isinstance(error, MalformedMessage) else f"body {json_fault(error)}"
         size = f"{len(letter.body):,} bytes"
-        return f"{size}, not shown: nobody knows what is personal in them, as this is no event ({printable(why)})."
+        return (
+            f"{size}, not shown because the content is not a valid event and its personal"
+            f" data cannot be masked ({printable(why)})."
+        )

@@ -64,15 +64,18 @@ def _broker_and_routes() -> tuple[Broker, Routes]:
     routes = settings.routes.of_kind(Kind.DEBEZIUM)
     if not routes.routes:
         raise ImproperlyConfiguredOutbox(
-            "No route of OUTBOX['ROUTES'] says 'published_by': 'debezium': there is nothing for a connector."
-            " To set one up before you deploy the route, run this command with the new settings."
+            "No route in OUTBOX['ROUTES'] has 'published_by': 'debezium', so there is no"
+            " connector to configure. To set up the connector before you deploy the route,"
+            " run this command with the new settings."
         )
     alias = routes.routes[0].publisher
     if broker := broker_of(alias):
         return broker, routes
     backend = publisher_class(settings.publishers[alias].backend)
     raise ImproperlyConfiguredOutbox(
-        f"OUTBOX['ROUTES'] has Debezium publish to {alias!r}, a {backend.__name__}: it reaches RabbitMQ and Kafka."
+        f"A route in OUTBOX['ROUTES'] uses Debezium with the publisher {alias!r}, which"
+        f" is a {backend.__name__}. Debezium can publish only to RabbitMQ and Kafka."
+        " Change the route's publisher."
     )
 
 

@@ -36,8 +36,9 @@ def import_rows(
     theirs = router.db_for_write(rows.model)
     if theirs != alias:
         raise ImportStopped(
-            f"{rows.model._meta.label} is in the database {theirs!r} and the outbox in {alias!r}: no transaction"
-            " holds both. Let the relay that this table has send the rest."
+            f"{rows.model._meta.label} is in the database {theirs!r} and the outbox in"
+            f" {alias!r}, so its rows cannot be moved in one transaction. Let your previous"
+            " relay send the remaining rows."
         )
     rows = rows.using(alias) if rows.ordered else rows.using(alias).order_by("pk")
     can_skip = database.connection.features.has_select_for_update_skip_locked
@@ -63,7 +64,7 @@ def _enqueue(batch: Sequence[Any], event_of: Callable[[Any], object]) -> None:
         # The database reports a duplicate message id without the row, so the position may be None.
         at, refused.position = refused.position, None
         row = f"A row of {batch[0]._meta.label}" if at is None else _name(batch[at])
-        raise ImportStopped(f"{row} is refused as an event: {refused}") from refused
+        raise ImportStopped(f"{row} was converted to an invalid event: {refused}") from refused
 
 
 def _events(batch: Sequence[Any], event_of: Callable[[Any], object]) -> Iterator[Event]:
@@ -72,10 +73,12 @@ def _events(batch: Sequence[Any], event_of: Callable[[Any], object]) -> Iterator
             event = event_of(row)
         except Exception as error:  # it is the user's code
             what = f"{error_summary(error)} was raised ({raised_at(error)})"
-            raise ImportStopped(f"{_name(row)} cannot be made an event: {what}.") from error
+            raise ImportStopped(
+                f"{_name(row)} could not be converted to an event: {what}."
+            ) from error
         if not isinstance(event, Event):
-            what = f"the function returned {type(event).__name__} and not an Event"
-            raise ImportStopped(f"{_name(row)} cannot be made an event: {what}.")
+            what = f"the function returned {type(event).__name__} instead of an Event"
+            raise ImportStopped(f"{_name(row)} could not be converted to an event: {what}.")
         yield event
 
 

@@ -195,7 +195,7 @@ def _has_inbox(alias: str) -> bool:
         return is_there and not database_for(alias).is_read_only
     except DatabaseError as error:
         logger.info(
-            "The database %r is left out of pruning: %s.",
+            "The database %r was not pruned, because checking it for an inbox table raised %s.",
             alias,
             type(error).__name__,
             extra={"event": "prune_left_out", "database": alias},

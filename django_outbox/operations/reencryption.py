@@ -161,7 +161,9 @@ def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
     payload = message.payload
     before = byte_length(json_text(message.topic, payload))
     if any(_unsealed(message)):
-        raise PlaintextFound("a member that must be sealed is not. Discard the message.")
+        raise PlaintextFound(
+            "a field that must be encrypted is stored in plaintext. Discard the message."
+        )
     ring, opened = keyring(), []
     for member in _own_members(message):
         # One that was copied from another event stays sealed for that one.
@@ -185,9 +187,10 @@ def _new_tag(message: OutboxMessage, task: Task) -> str:
         return tag_of(event_type, message.payload, task.using)
     if message.index_tag:
         raise EncryptionError(
-            "only its event type can make its index tag anew. Register"
-            f" {message.topic!r} version {message.schema_version} with index_by again, or wait until"
-            " the message is published and pruned. Without --index its members are sealed anew."
+            "the index tag cannot be recomputed without the message's event type. Register"
+            f" {message.topic!r} version {message.schema_version} with index_by again, or"
+            " wait until the message is published and pruned. To re-encrypt only its"
+            " fields, run the command without --index."
         )
     return ""
 

@@ -60,15 +60,15 @@ class MessageState(TextChoices):
 _SETTLED = (MessageState.DEAD, MessageState.PUBLISHED, MessageState.DISCARDED)
 #: At most 52 characters: outbox_stats writes them into the last column of its table.
 _MEANINGS: dict[MessageState, Promise] = {
-    MessageState.READY: _("Due, never tried: the next free relay takes it."),
-    MessageState.SCHEDULED: _("Due later, never tried."),
-    MessageState.RETRYING: _("Failed. Tried again when due, or once requeued."),
+    MessageState.READY: _("Due and waiting for its first attempt."),
+    MessageState.SCHEDULED: _("Its first attempt is due at a later time."),
+    MessageState.RETRYING: _("Failed. Will be retried when due or requeued."),
     MessageState.IN_FLIGHT: _("A relay is publishing it."),
     MessageState.BLOCKED: _("Waits for an earlier message of its aggregate."),
-    MessageState.OTHER_KIND: _("For others: this project's relays leave it alone."),
-    MessageState.DEAD: _("Given up: requeue it, or discard it."),
-    MessageState.PUBLISHED: _("The broker has taken it, or Debezium publishes it."),
-    MessageState.DISCARDED: _("Set aside, or expired: nobody receives it."),
+    MessageState.OTHER_KIND: _("This project's relays do not publish this kind."),
+    MessageState.DEAD: _("No longer retried. Requeue or discard it."),
+    MessageState.PUBLISHED: _("Confirmed by the broker, or left to Debezium."),
+    MessageState.DISCARDED: _("Discarded or expired. It will not be sent."),
 }
 
 
@@ -171,73 +171,82 @@ EXPLANATIONS: tuple[tuple[str, Promise], ...] = (
     (
         r"no queue is bound",
         _(
-            "The broker had nowhere to put it: no queue is bound for this topic. Bind one"
-            " (outbox_topology declares what the settings name). What still waits goes out by"
-            " itself soon afterwards; requeue what is dead."
+            "The broker could not route the message, because no queue is bound to its"
+            " topic. Bind a queue (outbox_topology creates the bindings in your settings)."
+            " Pending messages are then sent automatically. Dead messages must be requeued."
         ),
     ),
     (
         r"no pattern of OUTBOX\['ROUTES'\]",
         _(
-            "OUTBOX['ROUTES'] sends this topic nowhere. Add a route and restart the relays. What still waits"
-            " goes out by itself soon afterwards; requeue what is dead."
+            "OUTBOX['ROUTES'] has no route for this topic. Add a route and restart the"
+            " relays. Pending messages are then sent automatically. Dead messages must be"
+            " requeued."
         ),
     ),
     (
         r"\(nack\)",
         _(
-            "The broker would not keep it, mostly because a queue is at its limit. Make room or raise"
-            " the limit, then requeue."
+            "The broker rejected the message, usually because a queue has reached its"
+            " length limit. Consume messages from the queue or raise the limit, then"
+            " requeue the message."
         ),
     ),
     (
         r"no confirm within",
         _(
-            "The broker did not answer in time. Look at its disk and memory alarms, and at how busy it"
-            " is, then requeue."
+            "The broker did not confirm the message in time. Check the broker's disk and"
+            " memory alarms and its load, then requeue the message."
         ),
     ),
     (
         r"NOT_FOUND|no exchange",
         _(
-            "The exchange does not exist. Declare it (manage.py outbox_topology). What still waits goes out"
-            " by itself soon afterwards; requeue what is dead."
+            "The exchange does not exist. Create it with manage.py outbox_topology. Pending"
+            " messages are then sent automatically. Dead messages must be requeued."
         ),
     ),
     (
         r"ACCESS_REFUSED",
         _(
-            "The broker's user may not write there. Give it the permission. What still waits goes out by"
-            " itself soon afterwards; requeue what is dead."
+            "The broker user is not allowed to publish to this destination. Grant the"
+            " permission. Pending messages are then sent automatically. Dead messages must"
+            " be requeued."
         ),
     ),
     (
         r"PRECONDITION_FAILED|more than frame_max|too large",
-        _("The message is larger than the broker takes. Raise its limit, or discard the message."),
+        _("The message exceeds the broker's size limit. Raise the limit, or discard the message."),
     ),
     (
         r"never settled in",
         _(
-            "Every relay that took it died or lost its lease before it could say what became of it."
-            " Look for crashes or kills (memory) in the relays' logs before you requeue."
+            "Every relay that claimed this message crashed or lost its lease before it"
+            " recorded the outcome. Check the relays' logs for crashes and out-of-memory"
+            " kills before you requeue the message."
         ),
     ),
     (
         r"no consumer of this process",
         _(
-            "Messages are handed to consumers of the relay's own process, and none takes this topic."
-            " Declare one, or configure a broker, then requeue."
+            "This topic is delivered to consumers inside the relay's process, but none of"
+            " them handles it. Declare a consumer or configure a broker, then requeue the"
+            " message."
         ),
     ),
     (
         r"does not answer|cannot be reached",
-        _("Something that was needed did not answer. See that it does, then requeue."),
+        _(
+            "A service that was needed to deliver the message did not respond. Make sure"
+            " that it is reachable, then requeue the message."
+        ),
     ),
     (
         r"^consumer '",
         _(
-            "The consumer's own code failed; its log has the traceback. Mend it, then requeue: consumers"
-            " that were done already pass the message over."
+            "The consumer raised an exception, and the traceback is in its log. Fix the"
+            " consumer, then requeue the message. Consumers that have already processed the"
+            " message will skip it."
         ),
     ),
 )

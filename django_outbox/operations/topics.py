@@ -83,9 +83,10 @@ def _of_queue(
     if not any(overlap(bound, pattern) for bound in queue.patterns for pattern in taken):
         yield DeadEnd(
             Gap.CONSUMER,
-            f"The queue {queue.name!r} is bound to {', '.join(queue.patterns)}, and no consumer takes any"
-            " of it.",
-            "Declare a consumer, or leave the queue to the service that reads it.",
+            f"The queue {queue.name!r} is bound to {', '.join(queue.patterns)}, but no"
+            " consumer handles any of these topics.",
+            "Declare a consumer. If another service reads the queue, declare the queue in"
+            " that service instead.",
         )
         return
     unwanted = [
@@ -96,18 +97,19 @@ def _of_queue(
     ]
     # Of what other services send, only the patterns are known.
     unwanted += [
-        f"other topics under {bound!r}"
+        f"other topics matching {bound!r}"
         for bound in queue.patterns
         if not any(binding_matches(bound, topic) for topic in topics) and not covers(taken, bound)
     ]
     if unwanted and not queue.acknowledges_unwanted:
         yield DeadEnd(
             Gap.CONSUMER_OF_TOPIC,
-            f"The queue {queue.name!r} brings {', '.join(unwanted)}, which no consumer takes:"
-            f" such messages end in {queue.dead_letter_queue!r}.",
-            f"Name CONSUMERS in place of BINDINGS in {where}['QUEUES'][{queue.name!r}], or set its"
-            " WITHOUT_CONSUMER to 'acknowledge'. A binding that the broker has already stays until"
-            " somebody removes it there.",
+            f"The queue {queue.name!r} receives {', '.join(unwanted)}, which no consumer"
+            " handles. These messages are moved to the dead-letter queue"
+            f" {queue.dead_letter_queue!r}.",
+            f"Use CONSUMERS instead of BINDINGS in {where}['QUEUES'][{queue.name!r}], or set"
+            " the queue's WITHOUT_CONSUMER option to 'acknowledge'. A binding that already"
+            " exists on the broker must be removed manually.",
         )
 
 
@@ -129,14 +131,14 @@ def _of_consumer(
         if not any(overlap(pattern, each) for each in (*bound, *local)):
             yield DeadEnd(
                 Gap.QUEUE_OF_CONSUMER,
-                f"The consumer {consumer.name!r} takes {pattern!r}, and no queue that it reads is bound"
-                " for it.",
-                "Name the consumer among the CONSUMERS of a queue of OUTBOX['TOPOLOGY'] or of a publisher to"
-                " Kafka, and run outbox_topology.",
+                f"The consumer {consumer.name!r} handles {pattern!r}, but none of its queues is"
+                " bound to that topic.",
+                "Add the consumer to the CONSUMERS of a queue in OUTBOX['TOPOLOGY'] or in a"
+                " Kafka publisher's settings, then run outbox_topology.",
             )
         if topics and not any(matches(pattern, topic) for topic in topics):
             yield DeadEnd(
                 Gap.EVENT_TYPE,
-                f"The consumer {consumer.name!r} takes {pattern!r}, which is no event type of this"
-                " project: another service sends it, or it is misspelt.",
+                f"The consumer {consumer.name!r} handles {pattern!r}, which matches no event"
+                " type of this project. Either another service sends it, or it is misspelt.",
             )

@@ -66,7 +66,7 @@ def open_page(somebody: Any, name: str, messages: dict[str, Any]) -> Page:
         page.get_by_role("button", name="Requeue everything that matches…").click()
         page.get_by_label("Reason").wait_for()
     if name == "answer about a call":
-        page.get_by_role("button", name="Say what became of it…").click()
+        page.get_by_role("button", name="Record the outcome…").click()
         page.get_by_label("Reason").wait_for()
     return page
 

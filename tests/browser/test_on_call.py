@@ -30,10 +30,10 @@ def test_a_dead_message_is_found_understood_requeued_and_published(script: bool,
     if not script:
         page.goto(f"{somebody.address}{LIST}")
         page.get_by_role("link", name="Open the dashboard").click()
-    page.get_by_role("link", name="Look at them").click()
+    page.get_by_role("link", name="View these messages").click()
     page.get_by_role("link", name=re.compile("invoice.issued.*" + str(dead.message_id))).click()
     expect(page.get_by_text(WHY)).to_be_visible()
-    expect(page.get_by_text("The broker had nowhere to put it")).to_be_visible()
+    expect(page.get_by_text("The broker could not route the message")).to_be_visible()
     page.get_by_role("button", name="Requeue…").click()
     expect(page.get_by_text("1 message will be changed.")).to_be_visible()
     confirm(page, "Requeue")
@@ -84,7 +84,7 @@ def test_selected_messages_are_chosen_by_their_boxes(sit_down: Any):
 def test_personal_data_is_revealed_to_those_who_may_see_it_only(person: Any, sit_down: Any):
     path = f"{LIST}{person.pk}/change/"
     page = sit_down("view").visit(path)
-    expect(page.get_by_text("Personal members are masked.")).to_be_visible()
+    expect(page.get_by_text("Personal fields are masked.")).to_be_visible()
     expect(page.get_by_role("button", name="Reveal personal data")).to_have_count(0)
     somebody = sit_down("view", "reveal")
     page = somebody.visit(path)
@@ -164,7 +164,7 @@ def test_a_refresh_leaves_the_focus_where_it_is(sit_down: Any):
     RelayProcess.objects.create(name="host:1")
     make()
     page = sit_down("view").visit(f"{LIST}dashboard/")
-    link = page.get_by_role("link", name="Look at them")
+    link = page.get_by_role("link", name="View these messages")
     link.focus()
     make()
     expect(tile(page, "dead")).to_have_text("2")

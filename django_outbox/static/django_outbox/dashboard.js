@@ -1,4 +1,4 @@
-/* Keeps the outbox dashboard fresh while somebody looks at it. Without this file it is a page with a
+/* Refreshes the outbox dashboard while it is visible. Without this script, the page offers only a
    refresh link. Nothing is fetched while the page is hidden. */
 "use strict";
 (() => {
@@ -10,10 +10,10 @@
 
     const isSeen = () => document.visibilityState === "visible" && (!details || details.open);
 
-    // A link or button is known again by where it leads.
+    // After a refresh, a link or button is identified by its href or value.
     const keyOf = (element) => element.getAttribute("href") || element.value;
 
-    // What somebody is about to copy or is pressing stays where it is.
+    // Do not replace the panel while the user has selected text in it or is pressing a button.
     const isInUse = () => {
       if (figures.querySelector(":active")) return true;
       const selection = document.getSelection();
@@ -24,7 +24,7 @@
       const active = document.activeElement;
       const key = active && figures.contains(active) ? keyOf(active) : null;
       const opened = [...figures.querySelectorAll("details")].map((each) => each.open);
-      figures.innerHTML = html; // our own server's, with every value escaped
+      figures.innerHTML = html; // the HTML comes from this server, which escapes every value
       figures.querySelectorAll("details").forEach((each, index) => {
         if (index in opened) each.open = opened[index];
       });
@@ -39,7 +39,7 @@
       isBusy = true;
       try {
         const answer = await fetch(panel.dataset.outboxPanel, { credentials: "same-origin", cache: "no-store" });
-        // Who is logged out is sent to the login page: that is no panel.
+        // A logged-out user is redirected to the login page, which must not be shown as the panel.
         if (!answer.ok || answer.redirected) throw new Error(String(answer.status));
         const html = await answer.text();
         if (!isInUse()) replace(html);

@@ -60,12 +60,12 @@ def test_dead_messages_are_requeued_and_the_rest_is_left_alone(browse):
     page = ask(client, "requeue", dead, published, flying)
     asked = page.content.decode()
     assert "1 message will be changed." in asked
-    assert "1 is in flight and will be left alone." in asked
-    assert "1 is in another state and will be left alone." in asked
+    assert "1 is in flight and will be skipped." in asked
+    assert "1 is in another state and will be skipped." in asked
     assert statuses(dead) == [Status.DEAD]
     done = confirm(client, "requeue", page).content.decode()
     assert (
-        "1 message requeued. 1 is in flight and was left alone. 1 is in another state and was left alone."
+        "1 message requeued. 1 is in flight and was skipped. 1 is in another state and was skipped."
         in done
     )
     assert statuses(dead, published, flying) == [Status.PENDING, Status.PUBLISHED, Status.PENDING]
@@ -232,13 +232,13 @@ def test_everything_is_done_in_parts_each_as_large_as_was_said(browse, monkeypat
     while query:
         page = everything(client, "replay", query)
         number = page.context["preview"].number
-        assert (number == 2) == ("That may not be all that matches" in page.content.decode())
+        assert (number == 2) == ("The search reached its limit" in page.content.decode())
         done = confirm(client, "replay", page)
         assert f"{number} message{'' if number == 1 else 's'} replayed." in done.content.decode()
         pending = OutboxMessage.objects.pending()
         replayed += sorted(pending.values_list("pk", flat=True))
         pending.update(status=Status.PUBLISHED, published_at=timezone.now())
-        there_is_more = "That was not all" in done.content.decode()
+        there_is_more = "Repeat the action" in done.content.decode()
         query = done.redirect_chain[-1][0].removeprefix(LIST) if there_is_more else ""
     assert replayed == [row.pk for row in rows]
 
@@ -309,7 +309,7 @@ def test_confirming_twice_changes_nothing_more(browse):
     page = ask(client, "requeue", dead)
     confirm(client, "requeue", page)
     assert (
-        "0 messages requeued. 1 is in another state and was left alone."
+        "0 messages requeued. 1 is in another state and was skipped."
         in confirm(client, "requeue", page).content.decode()
     )
 

@@ -34,7 +34,7 @@ def test_the_person_on_call_says_that_a_call_took_effect(browse, caplog):
     call = unknown(message_id=published.message_id)
     client = browse("view_externalcall", "resolve_externalcall", name="ayse")
     page = client.get(f"{CALLS}{call.pk}/change/").content.decode()
-    assert "Say what became of it" in page
+    assert "Record the outcome" in page
     assert f"{LIST}{published.pk}/change/" in page  # from where it is replayed
     form = {"_selected_action": [call.pk]}
     assert "It took effect." in client.post(RESOLVE, form).content.decode()
@@ -79,7 +79,7 @@ def test_it_takes_a_permission_a_post_an_answer_and_a_reason(browse):
     call = unknown()
     form = {"_selected_action": [call.pk], **ANSWER}
     reader = browse("view_externalcall", "change_externalcall")
-    assert "Say what became" not in reader.get(f"{CALLS}{call.pk}/change/").content.decode()
+    assert "Record the outcome" not in reader.get(f"{CALLS}{call.pk}/change/").content.decode()
     assert reader.post(RESOLVE, form).status_code == 403
     assert browse("resolve_externalcall").post(RESOLVE, form).status_code == 403
     client = browse("view_externalcall", "resolve_externalcall")

@@ -44,9 +44,9 @@ def test_it_shows_counts_failures_and_relays(browse):
     make(topic="invoice.issued", last_error="no queue is bound")
     relay()
     shown = text_of(browse("view").get(DASHBOARD))
-    for words in ("2 dead", "1 published", "1 in flight", "no queue is bound", "1 relay at work"):
+    for words in ("2 dead", "1 published", "1 in flight", "no queue is bound", "1 relay running"):
         assert words in shown
-    assert "2 dead messages wait for you" in shown
+    assert "2 dead messages" in shown
 
 
 @everywhere
@@ -76,16 +76,16 @@ def test_a_broker_that_is_down_is_named_with_its_reason_and_since_when(browse):
     outage = {"reason": "the broker cannot be reached", "since": since.isoformat()}
     relay(breakers={"default": outage})
     shown = text_of(browse("view").get(DASHBOARD))
-    assert "The broker of &#x27;default&#x27; takes no messages since" in shown
-    assert f"{since:%H:%M:%S}: the broker cannot be reached. There is nothing to press" in shown
+    assert "&#x27;default&#x27; has not accepted messages since" in shown
+    assert f"{since:%H:%M:%S}: the broker cannot be reached." in shown
 
 
 def test_without_a_relay_it_says_what_to_start(browse):
     shown = text_of(browse("view").get(DASHBOARD))
-    assert "No relay is at work. Nothing is due" in shown
+    assert "No relay is running. No message is due" in shown
     make(Status.PENDING)
     shown = text_of(browse("view").get(DASHBOARD))
-    assert "No relay is at work, and 1 message waits: start outbox_relay." in shown
+    assert "No relay is running, and 1 message is" in shown
 
 
 def test_more_than_are_counted_are_not_told_more_exactly(browse, monkeypatch):
@@ -93,7 +93,7 @@ def test_more_than_are_counted_are_not_told_more_exactly(browse, monkeypatch):
     for _ in range(3):
         make(Status.PENDING)
     shown = text_of(browse("view").get(DASHBOARD))
-    assert "No relay is at work, and 2+ messages wait" in shown
+    assert "No relay is running, and 2+ messages" in shown
     assert "2+ ready" in shown
 
 
@@ -116,7 +116,7 @@ def test_nothing_is_stuck_is_not_said_where_something_is(browse, capsys):
     page = client.get(DASHBOARD)
     assert "Nothing is stuck" not in text_of(page)
     assert "28 calls to other systems have no known outcome, the oldest for 20 h" in text_of(page)
-    assert "The relay killed:1 has vanished" in text_of(page)
+    assert "The relay killed:1" in text_of(page)
     [calls] = re.findall(r'href="([^"]+)">See which<', page.content.decode())
     assert client.get(calls).context["cl"].result_count == 28
 
@@ -175,7 +175,7 @@ def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_set
     client = browse("view")
     with CaptureQueriesContext(connection) as queries:
         page = client.get(DASHBOARD)
-    assert "has waited for 1 d, behind one that failed. See that one" in text_of(page)
+    assert "has waited for 1 d, behind one that failed." in text_of(page)
     assert f'href="{LIST}{failed.pk}/change/"' in page.content.decode()
     assert "do not keep up" not in text_of(page)
     assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 10
@@ -207,7 +207,7 @@ def test_what_waits_for_a_message_in_flight_is_the_relays_to_send(browse):
 
 def test_an_error_is_explained_beside_its_number(browse):
     make(last_error="no queue is bound for its topic: 312 NO_ROUTE")
-    assert "Bind one" in text_of(browse("view").get(DASHBOARD))
+    assert "outbox_topology" in text_of(browse("view").get(DASHBOARD))
 
 
 @everywhere

@@ -54,7 +54,7 @@ def letters(plant: Plant, person_registered: None) -> list[str]:
 def test_letters_are_counted_listed_and_shown_without_what_is_personal(browse, plant, letters):
     client = browse("view")
     panel = client.get(f"{LIST}dashboard/panel/").content.decode()
-    assert f"given up 2 messages, which wait in {plant.dead_letter_queue}" in panel
+    assert f"2 messages, which are now in {plant.dead_letter_queue}" in panel
     assert f"dead-letters/?queue={plant.dead_letter_queue}" in panel
     listed = client.get(PAGE).content.decode()
     assert all(letter in listed for letter in letters)
@@ -72,9 +72,9 @@ def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
 ):
     client = browse("view", "requeue", "discard")
     one = {"_selected_action": letters[0], "action": "requeue"}
-    assert "say why" in client.post(PAGE, one, follow=True).content.decode()
+    assert "enter a reason" in client.post(PAGE, one, follow=True).content.decode()
     told = client.post(PAGE, {**one, "reason": "mended"}, follow=True).content.decode()
-    assert "1 message is back at work." in told
+    assert "1 message requeued." in told
     assert [str(each) for each in plant.broker.ids(plant.queue)] == letters[:1]
     rest = {"everything": "on", "shown": letters[1], "action": "discard", "reason": "OPS-118"}
     assert "1 message discarded." in client.post(PAGE, rest, follow=True).content.decode()
@@ -102,7 +102,7 @@ def test_what_is_personal_in_a_letter_is_revealed_to_who_may_see_it_and_noted(
     page, reveal = f"{PAGE}?id={sealed.id}", {"action": "reveal"}
     without = browse("view", "requeue", "discard")
     masked = without.get(page).content.decode()
-    assert "sealed under the key 2026a" in masked
+    assert "the key 2026a" in masked
     assert "Reveal personal data" not in masked
     assert without.post(page, reveal).status_code == 403
     assert not LogEntry.objects.exists()
@@ -132,7 +132,10 @@ def test_a_dead_letter_queue_that_others_declared_is_reached_once_the_settings_n
     outbox_settings(TOPOLOGY={**plant.settings, "DEAD_LETTER_QUEUES": [dead]})
     assert f"{dead} (1)" in client.get(PAGE).content.decode()
     assert "reports.build" in client.get(PAGE, {"queue": dead}).content.decode()
-    assert f"which waits in {dead}" in client.get(f"{LIST}dashboard/panel/").content.decode()
+    assert (
+        f"1 message, which is now in {dead}"
+        in client.get(f"{LIST}dashboard/panel/").content.decode()
+    )
     plant.broker.channel.queue_delete(dead)
 
 

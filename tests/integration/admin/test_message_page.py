@@ -54,7 +54,7 @@ def test_a_page_tells_the_life_of_a_message_in_any_state(browse):
         "retrying": ["Enqueued", "2 attempts", "Next attempt"],
         "in_flight": ["Enqueued", "1 attempt", "In flight"],
         "blocked": ["Enqueued", "Blocked"],
-        "other_kind": ["Enqueued", "For others"],
+        "other_kind": ["Enqueued", "Other kind"],
         "dead": ["Enqueued", "Dead"],
         "published": ["Enqueued", "Published"],
         "discarded": ["Enqueued", "Discarded"],
@@ -130,7 +130,7 @@ def test_advice_to_requeue_stands_only_where_that_can_be_done(browse):
     for message in one_in_every_state().values():
         OutboxMessage.objects.filter(pk=message.pk).update(last_error="312 no queue is bound")
         page = page_of(client, message)
-        assert ("requeue what is dead." in page) == ("/act/requeue/" in page)
+        assert ("Dead messages must be requeued." in page) == ("/act/requeue/" in page)
 
 
 def test_a_message_is_shown_with_its_payload_and_headers(browse):
@@ -163,7 +163,7 @@ def test_an_act_that_a_message_cannot_take_is_not_offered(browse):
 @everywhere
 def test_personal_members_are_masked(browse, person):
     page = page_of(browse("view"), person)
-    assert "sealed under the key 2026a" in page
+    assert "the key 2026a" in page
     assert "&quot;country&quot;: &quot;TR&quot;" in page
     assert not any(part in page for part in (NAME, TAX_ID, "eyJ"))
 
@@ -179,7 +179,7 @@ def test_marked_members_are_masked_even_where_they_were_never_sealed(browse, per
 def test_sealed_members_of_topics_that_nobody_has_registered_are_masked(browse, person):
     OutboxMessage.objects.filter(pk=person.pk).update(topic="unheard.of")
     page = page_of(browse("view"), person)
-    assert "sealed under the key 2026a" in page
+    assert "the key 2026a" in page
     assert "eyJ" not in page
 
 
@@ -247,4 +247,4 @@ def test_a_member_whose_key_is_gone_says_which_key_and_shows_no_trace(
 
 
 def test_a_message_in_flight_can_be_looked_at(browse):
-    assert "host:1 has it" in page_of(browse("view"), in_flight())
+    assert "host:1 is publishing it" in page_of(browse("view"), in_flight())

@@ -290,12 +290,12 @@ def test_a_search_that_the_database_breaks_off_repeats_the_value_nowhere(browse,
 
 
 def test_without_indexed_members_no_value_of_a_person_is_asked_for(browse):
-    help_text = "a whole value of a person"
+    help_text = "a complete personal value"
     assert help_text not in browse("view").get(LIST).content.decode()
 
 
 def test_with_indexed_members_a_value_of_a_person_is_asked_for(browse, person_registered):
-    assert "a whole value of a person" in browse("view").get(LIST).content.decode()
+    assert "a complete personal value" in browse("view").get(LIST).content.decode()
 
 
 def test_the_search_is_for_those_who_may_see_messages(browse):

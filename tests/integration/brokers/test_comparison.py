@@ -20,15 +20,15 @@ from tests.support.rabbitmq import Node
 Settings = Callable[..., None]
 TOPICS = ("invoice.issued", "invoice.paid", "parcel.sent")
 FOREIGN = (
-    "The consumer 'search' takes 'product.*', which is no event type of this project: another service"
-    " sends it, or it is misspelt."
+    "The consumer 'search' handles 'product.*', which matches no event type of this project."
+    " Either another service sends it, or it is misspelt."
 )
 
 
 def unwanted(queue: str) -> str:
     return (
-        f"The queue {queue!r} brings 'invoice.paid', which no consumer takes: such messages end in"
-        f" '{queue}.dead'."
+        f"The queue {queue!r} receives 'invoice.paid', which no consumer handles. These messages"
+        f" are moved to the dead-letter queue '{queue}.dead'."
     )
 
 
@@ -68,7 +68,7 @@ def test_topics_and_queues_of_kafka_are_compared_too(outbox_settings: Settings) 
     outbox_settings(PUBLISHERS={"default": publisher}, TOPOLOGY={})
     assert compared() == [
         "'parcel.sent' goes to OUTBOX['PUBLISHERS']['default'], whose TOPICS have no Kafka topic for it.",
-        "The consumer 'search' takes 'product.*', and no queue that it reads is bound for it.",
+        "The consumer 'search' handles 'product.*', but none of its queues is bound to that topic.",
         FOREIGN,
     ]
 
@@ -82,8 +82,8 @@ def test_without_a_broker_the_settings_are_compared_and_it_says_so(
     assert found == [
         "'parcel.sent' goes to the exchange 'events', and no queue is bound there for it.",
         unwanted("ledger"),
-        "The queue 'old' is bound to letter.#, and no consumer takes any of it.",
-        "The consumer 'search' takes 'product.*', and no queue that it reads is bound for it.",
+        "The queue 'old' is bound to letter.#, but no consumer handles any of these topics.",
+        "The consumer 'search' handles 'product.*', but none of its queues is bound to that topic.",
         FOREIGN,
     ]
     assert "the broker was not looked at" in note

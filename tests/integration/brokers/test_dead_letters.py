@@ -227,7 +227,7 @@ def test_a_letter_whose_queue_is_gone_stays_and_the_person_is_told(plant):
     give_up(plant, *messages)
     plant.broker.channel.queue_delete(plant.queue)
     told = refusal("--requeue", "--all")
-    assert told.startswith("2 messages could not be put back and stay")
+    assert told.startswith("2 messages could not be requeued")
     assert "NO_ROUTE" in told
     assert ids(plant.dead_letters(2)) == [each.id for each in messages]
 

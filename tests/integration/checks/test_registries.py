@@ -79,7 +79,7 @@ def test_a_queue_that_brings_what_no_consumer_takes_is_reported(
     outbox_settings(**topology(claims={"BINDINGS": ["parcel.*"]}))
     (message,) = run_checks()
     assert message.id == "django_outbox.W017"
-    assert "The queue 'claims' brings 'parcel.lost', which no consumer takes" in message.msg
+    assert all(name in message.msg for name in ("'claims'", "'parcel.lost'"))
     assert "CONSUMERS" in message.hint
     outbox_settings(**topology(claims={"CONSUMERS": ["claims"]}))
     assert run_checks() == []
@@ -99,7 +99,7 @@ def test_a_queue_that_may_bring_more_than_its_consumers_take_is_reported(
     outbox_settings(**topology(ledger={"BINDINGS": ["invoice.*"]}))
     (message,) = run_checks()
     assert message.id == "django_outbox.W017"
-    assert "brings other topics under 'invoice.*', which no consumer takes" in message.msg
+    assert "'invoice.*'" in message.msg
     outbox_settings(**topology(ledger={"BINDINGS": ["invoice.issued"]}))
     assert run_checks() == []
 
@@ -115,8 +115,8 @@ def test_a_queue_without_a_consumer_and_a_consumer_without_a_queue_are_reported(
     )
     unread, unbound = run_checks()
     assert (unread.id, unbound.id) == ("django_outbox.W016", "django_outbox.W018")
-    assert "The queue 'search' is bound to product.#, and no consumer takes" in unread.msg
-    assert "The consumer 'claims' takes 'letter.sent', and no queue" in unbound.msg
+    assert all(name in unread.msg for name in ("'search'", "product.#"))
+    assert all(name in unbound.msg for name in ("'claims'", "'letter.sent'"))
 
 
 @pytest.mark.parametrize(("partitions", "found"), [(64, []), (65, ["django_outbox.W031"])])

@@ -194,10 +194,10 @@ def test_json_lines_go_to_a_storage_one_file_a_batch(database, outbox_settings, 
         ({"STORAGE": "default"}, r"OUTBOX\['ARCHIVE'\] must be the path of a callable"),
         ("nowhere.keep", "cannot be imported"),
         (f"{HERE}.batches", "cannot be called"),
-        ({"BACKEND": f"{HERE}.keep", "X": 1}, "is no class: it takes no further options"),
+        ({"BACKEND": f"{HERE}.keep", "X": 1}, "except BACKEND"),
         (
             {"BACKEND": "django_outbox.operations.archive.JsonLinesArchive", "STORE": "cold"},
-            "cannot be made",
+            "argument 'store'",
         ),
         (
             {"BACKEND": "django_outbox.operations.archive.JsonLinesArchive", "STORAGE": "cold"},

@@ -16,7 +16,7 @@ def test_a_duration_is_a_number_and_a_unit(text, seconds):
 
 @pytest.mark.parametrize("text", ["", "h", "2 hours", "-5m", "5y", "9" * 30 + "d"])
 def test_what_is_no_duration_is_refused_with_what_would_be(text):
-    with pytest.raises(ArgumentTypeError, match="write 90s, 15m, 2h, 3d or 1w"):
+    with pytest.raises(ArgumentTypeError, match="90s, 15m, 2h, 3d or 1w"):
         duration(text)
 
 
@@ -37,7 +37,7 @@ def test_times_are_read_as_people_type_them():
 @pytest.mark.parametrize("text", ["2026-10-25T02:30", "2026-03-29T02:30"])
 def test_a_time_that_comes_twice_or_never_is_refused_with_what_would_be_clear(text, settings):
     settings.TIME_ZONE = "Europe/Berlin"
-    with pytest.raises(ArgumentTypeError, match=r"write it with its offset, as .*\+0[12]:00 or"):
+    with pytest.raises(ArgumentTypeError, match=r"\+0[12]:00 or"):
         moment_or_age(text)
     assert moment_or_age(f"{text}+01:00").utcoffset() == timedelta(hours=1)
 
@@ -54,7 +54,7 @@ def test_an_age_is_told_from_a_time():
 
 @pytest.mark.parametrize("text", ["yesterday", "2026-13-01", "2026-12-01T25:00"])
 def test_what_is_no_time_is_refused_with_what_would_be(text):
-    with pytest.raises(ArgumentTypeError, match="is no time: write 2026-12-01"):
+    with pytest.raises(ArgumentTypeError, match="2026-12-01T08:30"):
         moment_or_age(text)
 
 
