@@ -1,4 +1,4 @@
-"""Times and durations: formatted for people, and parsed from command lines."""
+"""Format times and durations for display, and parse them from command-line arguments."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ _SECONDS_OF = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1))
 
 
 def local(moment: datetime) -> datetime:
-    """The moment on the clock of the current time zone; a naive one is left as it is."""
+    """Convert an aware datetime to the current time zone. Return a naive one unchanged."""
     return timezone.localtime(moment) if timezone.is_aware(moment) else moment
 
 
 def shown(moment: datetime) -> str:
-    """The date in the short format of the language, and the time to the second."""
+    """Format a datetime as the current language's short date, followed by the time with seconds."""
     return f"{formats.date_format(local(moment), 'SHORT_DATE_FORMAT')} {local(moment):%H:%M:%S}"
 
 
 def with_zone(moment: datetime) -> str:
-    """Date, time and time zone, alike in every language: "2026-12-01 08:30:00 CET"."""
+    """Format a datetime with its time zone, in any language as "2026-12-01 08:30:00 CET"."""
     return f"{local(moment):%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 
 def as_element(moment: datetime | None) -> SafeString | str:
-    """A ``<time>`` element, which programs read to the microsecond; a dash for None."""
+    """Return an HTML ``<time>`` element with the exact timestamp, or a dash for None."""
     if moment is None:
         return "-"
     return format_html('<time datetime="{}">{}</time>', moment.isoformat(), shown(moment))
 
 
 def in_words(duration: timedelta) -> str:
-    """The two largest units of a duration: "3 min 5 s", "2 d 4 h", "1.35 s", "12 ms"."""
+    """Format a duration in its two largest units, such as "3 min 5 s", "2 d 4 h" or "12 ms"."""
     seconds = abs(duration.total_seconds())
     if 0 < (milliseconds := round(seconds * 1000)) < 1000:
         return f"{milliseconds} ms"
@@ -65,7 +65,7 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?([smhdw]?)", re.IGNORECASE)
 
 
 def duration(text: str) -> timedelta:
-    """``90`` or ``90s``, ``15m``, ``2h``, ``3d``, ``1w``. For ``add_argument(type=…)``."""
+    """Parse a duration such as ``90``, ``90s``, ``15m``, ``2h``, ``3d`` or ``1w`` for argparse."""
     found = _DURATION.fullmatch(text.strip())
     try:
         if found is not None:
@@ -78,9 +78,9 @@ def duration(text: str) -> timedelta:
 
 
 def moment_or_age(text: str) -> datetime | timedelta:
-    """A date or time in ISO form, in the project's time zone unless it names one; or an age, as ``2h``.
+    """Parse an ISO 8601 date or timestamp, or an age such as ``2h``, for argparse.
 
-    For ``add_argument(type=…)``.
+    A value without a UTC offset is interpreted in the project's time zone.
     """
     if _DURATION.fullmatch(text.strip()):
         return duration(text)
@@ -98,7 +98,7 @@ def moment_or_age(text: str) -> datetime | timedelta:
     if timezone.is_aware(found):
         return found
     first, second = (timezone.make_aware(found.replace(fold=fold)) for fold in (0, 1))
-    # A day begins where its clock does, also where midnight is left out or comes twice.
+    # A plain date is always accepted, even if a clock change skips or repeats midnight on that day.
     if day is None and first.utcoffset() != second.utcoffset():
         raise ArgumentTypeError(
             f"{text!r} does not exist or is ambiguous because of a daylight saving time"

@@ -1,4 +1,4 @@
-"""The outbox in Django's admin. Imported by the admin's autodiscovery."""
+"""The outbox's pages in Django's admin. The admin's autodiscovery imports this package."""
 
 from __future__ import annotations
 
@@ -34,7 +34,12 @@ __all__ = [
 
 
 def register(site: AdminSite) -> None:
-    """Register the outbox's models on a custom admin site. The default site has them already."""
+    """Register the outbox's models on a custom admin site.
+
+    They are registered on the default admin site automatically.
+
+    :param site: The ``AdminSite`` instance.
+    """
     site.register(OutboxMessage, OutboxMessageAdmin)
     site.register(RelayProcess, RelayProcessAdmin)
     site.register(ProcessedMessage, ProcessedMessageAdmin)

@@ -1,9 +1,11 @@
-"""Requeue, discard and replay in the admin: on some messages, or on everything that a filter selects.
+"""The admin actions that requeue, discard or replay selected messages or all matches of a filter.
 
-Always two POSTs: a confirmation page counts the messages by topic and asks for a reason; then the action runs
-in the chunks of ``operations``. A filter selects all its matches, shown or not, the oldest first, but none
-enqueued after the confirmation page. Where there are more than one request has time for, the page says so,
-and the action redirects to the list of the remaining ones.
+An action takes two POST requests. The first shows a confirmation page, which counts the messages by
+topic and asks for a reason. The second applies the action in chunks.
+
+An action on a filter covers the matches on all pages, oldest first, except messages that were
+enqueued after the confirmation page was shown. If there are too many matches for one request, the
+page says so, and the action redirects to a list of the remaining messages.
 """
 
 from __future__ import annotations
@@ -33,42 +35,42 @@ from django_outbox.operations.changes import DISCARD, REPLAY, REQUEUE, Action, C
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import MessageState
 
-#: Rows that can be chosen one by one.
+#: The maximum number of rows that can be selected with checkboxes.
 CHOSEN = 1_000
 #: The most messages that one action on a filter changes.
 MOST = 100_000
 #: Seconds for which a confirmation page searches for messages.
 SECONDS = 10.0
-#: Topics and messages that a confirmation names.
+#: The maximum numbers of topics and messages that a confirmation page lists.
 _TOPICS, _NAMED = 10, 20
 
 
 @dataclass(frozen=True, slots=True)
 class MessageAction:
-    """An operation with its texts for the admin."""
+    """An operation on messages, together with the texts that the admin shows for it."""
 
     action: Action
     title: Promise
     effect: Promise
     done: Promise
-    """The success text, which takes the number of changed messages."""
+    """The success message, with a placeholder for the number of changed messages."""
     offered_on: frozenset[MessageState]
     """The states for which a message's page and the list offer the action."""
 
     @property
     def name(self) -> str:
-        """The name of the action, and of its permission: ``requeue_outboxmessage``."""
+        """Return the action's name, which is also the prefix of its permission's name."""
         return self.action.name
 
     def takes_now(self, selection: Selection | None = None) -> Q:
-        """The condition for messages that the action would change now: none under a live lease."""
+        """Return the condition for the unleased messages that the action applies to."""
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
         return (
             self.action.takes if selection is None else self.action.takes_from(selection)
         ) & free
 
     def report(self, done: Changed) -> str:
-        """What was done, in words."""
+        """Return the message that tells the user how many messages were changed and skipped."""
         parts = [str(self.done % done.changed)]
         if done.in_flight:
             text = ngettext(
@@ -136,7 +138,7 @@ ACTIONS = {
 
 
 class ReasonForm(forms.Form):
-    """The reason for an action, for the audit log."""
+    """A form that asks for the reason for an action. The reason is stored in the admin log."""
 
     reason = forms.CharField(
         label=gettext_lazy("Reason"),
@@ -150,19 +152,21 @@ class ReasonForm(forms.Form):
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """The messages that an action is about: these, or everything that a filter selects."""
+    """The messages that an action applies to: either a list of ids or all matches of a filter."""
 
     ids: tuple[int, ...] = ()
     selection: Selection | None = None
     up_to: int | None = None
-    """The highest row id of a selection that is changed. Later rows are newer than the confirmation page,
-    or left for the next run. None: not determined yet."""
+    """The highest row id that the action may change, or None if it is not determined yet.
+
+    Rows with higher ids were enqueued after the confirmation page or are left for the next run.
+    """
     has_rest: bool = False
     """Whether rows above ``up_to`` existed already and may match too."""
 
     @classmethod
     def read(cls, form: QueryDict) -> Chosen:
-        """Parse the posted form. Raises ``BadRequest`` for input that the admin's pages do not send."""
+        """Parse the posted form. Raise ``BadRequest`` for input that no admin page would send."""
         if "filters" in form:
             selection = selection_in(form.get("filters", ""))
             if selection is None:
@@ -172,7 +176,7 @@ class Chosen:
         return cls(chosen_ids(form))
 
     def fields(self) -> Iterator[tuple[str, str]]:
-        """Names and values for hidden inputs, from which ``read`` makes the same again."""
+        """Yield the hidden inputs (name, value) from which ``read()`` restores this object."""
         if self.selection is None:
             yield from ((ACTION_CHECKBOX_NAME, str(each)) for each in self.ids)
             return
@@ -183,13 +187,15 @@ class Chosen:
 
     @property
     def rest(self) -> str:
-        """The query string of what is selected behind the last row."""
+        """Return the query string that selects the remaining matches, whose ids are above
+        ``up_to``.
+        """
         selection, end = self.selection or Selection(), self.up_to or 0
         before = selection.before if selection.before > end + 1 else None
         return query_string(selection, after=end, before=before)
 
     def messages(self, action: MessageAction, among: OutboxMessageQuerySet) -> Messages:
-        """The messages to apply the action to."""
+        """Return the messages to apply the action to."""
         if self.selection is None:
             return among.filter(pk__in=self.ids).order_by("id")
         end = self.selection.before if self.up_to is None else self.up_to + 1
@@ -200,36 +206,36 @@ class Chosen:
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """How many messages an action would change, and of what."""
+    """The number of messages that an action would change, grouped by topic."""
 
     chosen: Chosen
     """The previewed messages, which the confirmation form posts back."""
     by_topic: Counter[str]
     in_flight: int = 0
     others: int = 0
-    """Chosen one by one, but of a status that the action does not take."""
+    """The number of individually selected messages whose status the action does not apply to."""
 
     @property
     def number(self) -> int:
-        """How many would be changed."""
+        """Return the number of messages that the action would change."""
         return self.by_topic.total()
 
     @property
     def topics(self) -> list[tuple[str, int]]:
-        """The topics with most messages."""
+        """Return the topics that have the most messages, each with its count."""
         return self.by_topic.most_common(_TOPICS)
 
     @property
     def other_topics(self) -> int:
-        """How many topics are not in ``topics``."""
+        """Return the number of topics that are not listed in ``topics``."""
         return max(len(self.by_topic) - _TOPICS, 0)
 
 
 def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet) -> Preview:
-    """What the action would do now."""
+    """Count the messages that the action would change now, without changing them."""
     if chosen.selection is None:
         named = among.filter(pk__in=chosen.ids)
-        # Leases are read once: one may begin or end between two statements.
+        # Read the leases only once, because a lease can start or expire between two queries.
         in_flight = list(named.in_flight().values_list("pk", flat=True))
         free = named.exclude(pk__in=in_flight)
         topics = Counter(free.filter(action.action.takes).values_list("topic", flat=True))
@@ -245,7 +251,10 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
 
 
 def command_for(action: MessageAction, selection: Selection) -> str:
-    """The command that does the same to everything at once; empty where none chooses as the list does."""
+    """Return the management command that applies the action to all matches of the selection.
+
+    Return an empty string if the command's options cannot express the selection.
+    """
     if selection.state not in (MessageState.DEAD, MessageState.PUBLISHED):
         return ""
     if selection.index_tags or selection.after or selection.before:
@@ -265,7 +274,7 @@ def command_for(action: MessageAction, selection: Selection) -> str:
 
 
 def chosen_ids(form: QueryDict) -> tuple[int, ...]:
-    """The rows that are ticked. Raises ``BadRequest`` for none, and for more than a form of ours has."""
+    """Return the ids of the selected rows. Raise ``BadRequest`` if there are none or too many."""
     ids = tuple(map(_number, form.getlist(ACTION_CHECKBOX_NAME)))
     if not 0 < len(ids) <= CHOSEN:
         raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
@@ -283,11 +292,12 @@ def _number(text: object) -> int:
 
 
 def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpResponse:
-    """Show the confirmation page, or apply the action once it is confirmed with a reason. Only by POST."""
+    """Show the confirmation page, or apply the action if the POST confirms it with a reason."""
     if name not in ACTIONS:
         raise Http404
     if request.method != "POST":
-        # A login in between has lost the form: back to the list, where it can be asked for again.
+        # A redirect to the login page loses the POST data. Return to the list, so that the user can
+        # start the action again.
         return HttpResponseRedirect(admin.list_address())
     form = ReasonForm(request.POST) if "confirmed" in request.POST else None
     if form is None or not form.is_valid():
@@ -301,7 +311,7 @@ def confirmation_page(
     action: MessageAction,
     form: ReasonForm | None = None,
 ) -> HttpResponse:
-    """The page that counts the chosen messages by topic, and asks for a reason."""
+    """Render the page that counts the selected messages by topic and asks for a reason."""
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
     seen = preview(action, chosen, among)
@@ -338,7 +348,7 @@ def _apply(
     try:
         done = action.action.apply(chosen.messages(action, among), reason=reason)
     except OutboxError as error:
-        # Says what to do about it, and names no message.
+        # The error is safe to show: it says how to fix the problem and contains no message data.
         admin.message_user(request, str(error), messages.ERROR)
         return HttpResponseRedirect(back)
     level = messages.SUCCESS if done.changed else messages.WARNING
@@ -357,7 +367,7 @@ def _chosen(admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -
     if not admin.may(request, action.name):
         raise PermissionDenied
     if request.POST.get("select_across") == "1" and "filters" not in request.POST:
-        # Django's own "select all": what the list's address selects.
+        # Django's "select all" link was used, so take the filters from the list's URL.
         chosen = Chosen(selection=selection_in(request.GET.urlencode()) or Selection())
     else:
         chosen = Chosen.read(request.POST)
@@ -375,7 +385,7 @@ def _back(admin: MessagesAdmin, request: HttpRequest, chosen: Chosen) -> str:
 
 
 def _list_query(request: HttpRequest, chosen: Chosen) -> str:
-    """The query string of the list from which the action was started."""
+    """Return the query string of the list from which the action was started."""
     if "list_query" in request.POST:
         return request.POST["list_query"]
     return query_string(chosen.selection) if chosen.selection else request.GET.urlencode()

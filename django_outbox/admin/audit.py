@@ -1,6 +1,6 @@
-"""Who did what, and why: in Django's admin log and in the log of the process.
+"""Record who performed an admin action and why, in Django's admin log and with ``logging``.
 
-The entry is written first: an action that cannot be logged is not applied.
+The log entry is written before the action runs, so an action that cannot be logged is not applied.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_outbox.admin.actions")
 
-#: Characters of an object's name that Django's log keeps.
+#: The maximum length of an object's name in Django's admin log.
 _OBJECT_NAME_LENGTH: Final = 200
 
 
@@ -30,7 +30,10 @@ def audit_rows(
     what: str,
     reason: str = "",
 ) -> None:
-    """One entry a row, shown in its history and on its page. The process's log has no reason."""
+    """Write one admin log entry for each row, which is then shown in that row's history.
+
+    The action is also sent to the Python logger, but without the reason.
+    """
     LogEntry.objects.log_actions(_user_id(request), rows, CHANGE, _entry(what, reason))
     for row in rows:
         logger.info(
@@ -47,9 +50,10 @@ def audit_rows(
 
 
 def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "") -> None:
-    """One entry for all messages that match a filter, which may be very many, or for letters in a queue.
+    """Write a single admin log entry for an action on a filter's matches or on dead letters.
 
-    The process's log has the entry's number in place of the filter, which may name a person's aggregate.
+    The Python logger gets the entry's id instead of the filter, because the filter may contain an
+    aggregate id that identifies a person.
     """
     entry = LogEntry.objects.create(
         user_id=_user_id(request),
@@ -57,7 +61,7 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
         object_id=None,
         object_repr=which[:_OBJECT_NAME_LENGTH],
         action_flag=CHANGE,
-        # A filter that is too long for its column stands here as a whole.
+        # If the filter is too long for object_repr, store it here in full.
         change_message=_entry(what, reason)
         + (f"\n{which}" if len(which) > _OBJECT_NAME_LENGTH else ""),
     )
@@ -71,7 +75,7 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
 
 
 def entries_of(row: OutboxMessage | ExternalCall) -> list[LogEntry]:
-    """The row's entries in the admin log, the newest first."""
+    """Return the row's entries in the admin log, newest first."""
     # From the primary database: a replica may not have the newest entries yet.
     entries = LogEntry.objects.using(router.db_for_write(LogEntry)).filter(
         content_type=ContentType.objects.get_for_model(type(row)), object_id=str(row.pk)

@@ -1,4 +1,4 @@
-"""The base of all admin classes: nobody adds, changes or deletes rows, and no list is counted in full."""
+"""Base classes for the outbox's admin pages, which are read-only and never count a whole table."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ else:
 
 
 class IndexedList(ChangeList):
-    """A list in its own order: any other, as ``?o=2`` asks for it, would sort the table."""
+    """A change list with a fixed ordering, because any other would sort the whole table."""
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
-        """The admin class's ordering, whatever the query string asks for."""
+        """Return the admin class's ordering, and ignore any ordering in the query string."""
         self.params.pop(ORDER_VAR, None)
         return super().get_ordering(request, queryset)
 
@@ -65,24 +65,24 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         css = {"all": ["django_outbox/admin.css"]}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Row]:
-        """From the database that the rows are written to: a replica would show what was a while ago."""
+        """Return the rows from the primary database, because a replica could be out of date."""
         return super().get_queryset(request).using(router.db_for_write(self.model))
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        """The change list that cannot be sorted by other columns."""
+        """Return the change list class that cannot be sorted by other columns."""
         return IndexedList
 
     def extra_path(self, route: str, view: Callable[..., HttpResponse], name: str) -> URLPattern:
-        """A page beside Django's own, for those who may see the rows."""
+        """Return the URL pattern for an additional admin page that requires the view permission."""
 
-        # What people type there, a person's value or a reason, gets into no error report.
+        # Keep POST data, such as a searched personal value or a reason, out of error reports.
         @sensitive_post_parameters()
         def wrapper(request: HttpRequest, **kwargs: Any) -> HttpResponse:
             if not self.has_view_permission(request):
                 raise PermissionDenied
             return view(self, request, **kwargs)
 
-        # Chunks and audit entries commit one by one, also with ATOMIC_REQUESTS.
+        # Chunks and audit entries must commit separately, even if ATOMIC_REQUESTS is enabled.
         guarded = outside_transactions(update_wrapper(wrapper, view))
         guarded = self.admin_site.admin_view(guarded)
         return path(route, guarded, name=f"django_outbox_{self.opts.model_name}_{name}")
@@ -95,7 +95,7 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         *,
         is_personal: bool = False,
     ) -> TemplateResponse:
-        """Render an admin page; with ``is_personal`` its headers forbid caching."""
+        """Render an admin page. If ``is_personal`` is true, add headers that forbid caching."""
         request.current_app = self.admin_site.name
         shared = {
             **self.admin_site.each_context(request),
@@ -110,37 +110,39 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return response
 
     def list_address(self, query: str = "") -> str:
-        """The URL of the list, with this query string."""
+        """Return the URL of the change list, with ``query`` appended."""
         name = f"admin:django_outbox_{self.opts.model_name}_changelist"
         return f"{reverse(name, current_app=self.admin_site.name)}{query}"
 
     def page_address(self, pk: int) -> str:
-        """The URL of one row's page."""
+        """Return the URL of the detail page of one row."""
         name = f"admin:django_outbox_{self.opts.model_name}_change"
         return reverse(name, args=[pk], current_app=self.admin_site.name)
 
     def may(self, request: HttpRequest, what: str) -> bool:
-        """Whether the user has the permission ``<what>_<model>``."""
+        """Return whether the user has the permission ``<what>_<model>``."""
         return request.user.has_perm(f"django_outbox.{what}_{self.opts.model_name}")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Rows come from code, in a transaction of its own."""
+        """Return False, because rows are created only by application code."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:
-        """A row is what happened: nobody edits it."""
+        """Return False, because rows are a record of what happened and must not be edited."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:
-        """Pruning deletes what is settled and old enough, and nothing else."""
+        """Return False, because rows are deleted only by pruning."""
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:
-        """Only the ``view`` permission counts; Django would accept ``change`` too."""
+        """Return whether the user has the ``view`` permission. Unlike in Django, ``change`` is not
+        enough.
+        """
         return self.may(request, "view")
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest | None = None) -> bool:
-        """Only by the filters that are offered: any other look-up would read the whole table."""
+        """Allow only the lookups of the list's filters, because others would scan the table."""
         return lookup in self.lookups
 
     #: The query parameters of ``list_filter``.
@@ -148,9 +150,9 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
 
 
 class MessagesAdmin(ReadOnlyAdmin[OutboxMessage]):
-    """The part of the messages' admin that its further pages use: actions, dashboard, dead letters."""
+    """The base class of the message admin, used by the action, dashboard and dead-letter views."""
 
     def get_queryset(self, request: HttpRequest) -> OutboxMessageQuerySet:
-        """From the database that is written to, without payload and headers."""
+        """Return the messages from the primary database, without loading payloads or headers."""
         found = cast("OutboxMessageQuerySet", super().get_queryset(request))
         return found.using(outbox_alias()).defer("payload", "headers")

@@ -1,4 +1,4 @@
-"""Calls to other systems in the admin: which have no known outcome, and what became of them."""
+"""The admin pages that list calls to other systems and let an operator record unknown outcomes."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ MOST = 500
 
 
 class CallStateFilter(admin.SimpleListFilter):
-    """Unresolved calls unless something else is asked for: those are the ones that need somebody."""
+    """A filter by call state. It shows unresolved calls by default, because they need attention."""
 
     title = _("state")
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        """Each state, and "all"."""
+        """Return a choice for each call state, and one for all calls."""
         return [*CallState.choices, ("all", _("all"))]
 
     def choices(self, changelist: Any) -> Any:
-        """Django's first choice is "all"; here it is what is unresolved."""
+        """Return the filter's choices, with Django's default choice relabelled as "unresolved"."""
         first, *others = super().choices(changelist)
         return [{**first, "display": _("unresolved")}, *others]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """The calls of the state."""
+        """Return the calls in the selected state. A search ignores this filter."""
         if self.value() == "all" or request.GET.get("q"):
             return queryset
         if self.value() in CallState.values:
@@ -58,12 +58,12 @@ class OutcomeField(forms.JSONField):
     """An optional JSON value."""
 
     def prepare_value(self, value: Any) -> Any:
-        """Empty where there is no value, instead of ``null``."""
+        """Display a missing value as an empty field instead of ``null``."""
         return "" if value is None else super().prepare_value(value)
 
 
 class ResolveForm(ReasonForm):
-    """Whether the calls took effect, and with which outcome."""
+    """A form that asks whether the calls took effect and what value they returned."""
 
     field_order = ("effect", "outcome", "reason")
 
@@ -94,9 +94,11 @@ class ResolveForm(ReasonForm):
 
 
 class ExternalCallAdmin(ByMessageId[ExternalCall]):
-    """Calls to other systems. Their outcomes are not shown: they may be personal.
+    """The admin for calls to other systems.
 
-    Permissions: ``view_externalcall`` to see, ``resolve_externalcall`` to say what became of one.
+    The values that the calls returned are not shown, because they may contain personal data.
+    Viewing calls requires the ``view_externalcall`` permission, and recording an outcome requires
+    ``resolve_externalcall``.
     """
 
     list_display = ("message_id", "consumer", "name", "state", "updated_at", "last_error")
@@ -111,15 +113,15 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     change_form_template = "admin/django_outbox/externalcall/call.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[ExternalCall]:
-        """Without outcomes."""
+        """Return the calls without loading their stored outcomes."""
         return super().get_queryset(request).defer("outcome")
 
     def get_ordering(self, request: HttpRequest) -> tuple[str, ...]:
-        """The last changed first; all of them in the order of their ids, which an index has."""
+        """Order by last update, newest first. The list of all calls is ordered by id."""
         return ("-id",) if request.GET.get("state") == "all" else ("-updated_at",)
 
     def get_urls(self) -> list[URLPattern]:
-        """Django's URLs, preceded by the page that resolves calls."""
+        """Return Django's URL patterns, preceded by the one for the page that resolves calls."""
         return [self.extra_path("resolve/", resolve_page, "resolve"), *super().get_urls()]
 
     def change_view(
@@ -129,7 +131,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        """The page of one call, with a button to resolve it where its outcome is unknown."""
+        """Show one call, with a button to record its outcome if the outcome is unknown."""
         calls = cast("ExternalCallQuerySet", self.get_queryset(request)).unresolved()
         is_unresolved = object_id.isdecimal() and calls.filter(pk=object_id).exists()
         context = {
@@ -140,12 +142,12 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         return super().change_view(request, object_id, form_url, context)
 
     def has_resolve_permission(self, request: HttpRequest) -> bool:
-        """Django calls this for the admin action that names the permission."""
+        """Return whether the user may record the outcome of a call."""
         return self.may(request, "resolve")
 
     @admin.display(description=_("message"))
     def message(self, call: ExternalCall) -> SafeString | str:
-        """The message id, linked to the message's page where it is in this outbox."""
+        """Return the message id, as a link to the message if it is stored in this outbox."""
         found = (
             every_message().filter(message_id=call.message_id).values_list("pk", "topic").first()
         )
@@ -160,7 +162,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
 
     @admin.display(description="Idempotency-Key")
     def idempotency_key(self, call: ExternalCall) -> str:
-        """The key by which the other system knows the call."""
+        """Return the idempotency key that identifies the call in the other system."""
         return idempotency_key(call.message_id, call.name)
 
     @admin.action(description=_("Record the outcome of selected calls…"), permissions=["resolve"])
@@ -172,7 +174,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
 def resolve_page(
     admin: ExternalCallAdmin, request: HttpRequest, chosen: ExternalCallQuerySet | None = None
 ) -> HttpResponse:
-    """Show the form for unresolved calls; once it is valid, write the audit log and resolve them."""
+    """Show the form for unresolved calls. If it is valid, log the action and resolve them."""
     if request.method != "POST":
         return HttpResponseRedirect(admin.list_address())
     if not admin.has_resolve_permission(request):

@@ -1,7 +1,8 @@
-"""The dashboard: how the outbox is doing, above the list of messages and as a page of its own.
+"""The dashboard, which shows the outbox statistics above the message list and on its own page.
 
-The page is complete without JavaScript. With it, dashboard.js replaces the panel every few seconds
-while the page is seen; above the list it fetches the panel, so that the list does not wait for it.
+The dashboard's own page works without JavaScript. With JavaScript, dashboard.js refreshes the panel
+every few seconds while the page is visible. Above the message list, the script loads the panel
+separately, so that the statistics do not delay the list.
 """
 
 from __future__ import annotations
@@ -37,14 +38,17 @@ from django_outbox.operations.stats import (
 from django_outbox.operations.troubles import Trouble, troubles
 from django_outbox.times import in_words, local, shown
 
-# Charts as SVG, drawn here: no script, no style attribute; their colours are classes of admin.css.
+# Charts are rendered as SVG without scripts or style attributes. Their colours are in admin.css.
 
-#: User units; the element is as wide as its container.
+#: The chart's dimensions in SVG user units. The element is scaled to the width of its container.
 _WIDTH, _HEIGHT, _GAP = 300, 48, 2
 
 
 def bars(minutes: Sequence[Minute]) -> SafeString:
-    """One bar a minute, the unfinished present one paler, with a label for screen readers."""
+    """Return an SVG chart with one bar per minute and a label for screen readers.
+
+    The bar of the current minute is paler, because that minute is not over.
+    """
     most = max((minute.published for minute in minutes), default=0)
     step = _WIDTH / max(len(minutes), 1)
     drawn = format_html_join(
@@ -87,7 +91,7 @@ def _height(number: int, most: int) -> float:
     return max(number / most * _HEIGHT, 2.0)
 
 
-# Advice: each trouble in a sentence for the person on call, with what to do about it.
+# Advice: a description of each problem for the operator, with a suggested fix.
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,17 +99,18 @@ class Advice:
     """One line of advice, with a link to the messages that it is about."""
 
     level: str
-    """``error``: somebody has to act; ``warning``: look at it; ``success``: nothing to do."""
+    """``error`` if action is required, ``warning`` if it should be checked, otherwise ``success``.
+    """
     text: str
     path: str = ""
-    """What follows the address of the list: the query string that shows the messages, or one's page."""
+    """The suffix for the list's URL: a query string, or the path of one message's page."""
     link: str = ""
     is_of_calls: bool = False
-    """The list is that of the calls to other systems."""
+    """Whether the link points to the list of external calls instead of the list of messages."""
 
 
 def advice(stats: Stats) -> list[Advice]:
-    """What is wrong, the worst first; one line of reassurance where nothing is."""
+    """Return advice for each problem, errors first, or one success line if there are none."""
     found = troubles(stats)
     lines = [line for each, advise in _ADVICE.items() if each in found for line in advise(stats)]
     lines.sort(key=lambda line: line.level != "error")
@@ -249,7 +254,7 @@ def _blocked(stats: Stats) -> Iterator[Advice]:
     yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("View the blocked messages"))
 
 
-#: The troubles that the dashboard shows, in their order within a level.
+#: The problems that the dashboard shows. Problems of the same level appear in this order.
 _ADVICE: dict[Trouble, Callable[[Stats], Iterator[Advice]]] = {
     Trouble.NO_RELAY: _no_relay,
     Trouble.RELAY_MISSING: _relays_missing,
@@ -267,25 +272,25 @@ _ADVICE: dict[Trouble, Callable[[Stats], Iterator[Advice]]] = {
 
 #: Seconds between two refreshes of a visible page.
 SECONDS = 5
-#: Kinds of failure that are shown above the list.
+#: The number of failure groups that are shown above the message list.
 _BRIEFLY = 5
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """The dashboard as a page of its own."""
+    """Render the dashboard as a separate page."""
     context = {"title": _("Outbox dashboard"), "panel_seconds": SECONDS}
     return _respond(admin, request, "dashboard.html", context)
 
 
 def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """The panel alone, for dashboard.js; shortened where it stands above the list."""
+    """Render only the dashboard's panel, for dashboard.js. The ``brief`` parameter shortens it."""
     return _respond(admin, request, "panel.html", {"is_brief": "brief" in request.GET})
 
 
 def _respond(
     admin: MessagesAdmin, request: HttpRequest, template: str, context: dict[str, Any]
 ) -> HttpResponse:
-    """At most ten statements: those of the stats, one for the chart, and up to three of the advice."""
+    """Render a dashboard template, using at most ten queries for statistics, chart and advice."""
     stats = collect_stats().with_dead_letters()
     minutes = published_by_minute(every_message(), stats.taken_at)
     failures = [_failure(stats, group) for group in stats.failures]

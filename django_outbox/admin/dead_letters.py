@@ -1,6 +1,7 @@
-"""Dead letters in the admin: what this service's consumers gave up, and what becomes of it.
+"""The admin page that lists, requeues and discards the dead letters of this service's consumers.
 
-Only the queues that the settings name: a broker may have those of other services too.
+Only the queues named in the settings are accessible, because the broker may also have the queues of
+other services.
 """
 
 from __future__ import annotations
@@ -39,15 +40,15 @@ from django_outbox.operations.selection import Selection
 
 @dataclass(frozen=True, slots=True)
 class LetterAction:
-    """An action on dead letters, with its texts."""
+    """An action on dead letters, together with the texts that the admin shows for it."""
 
     decision: Decision
     title: Promise
     done: Promise
-    """The success text, which takes the number of letters."""
+    """The success message, with a placeholder for the number of dead letters."""
 
 
-#: By the permission that each needs, which is that for messages of the outbox.
+#: The actions by permission name. Dead letters use the same permissions as outbox messages.
 ACTIONS = {
     "requeue": LetterAction(
         Decision.REQUEUE,
@@ -63,18 +64,19 @@ ACTIONS = {
 
 
 class LetterForm(FilterForm):
-    """The query string: a queue, filters for its letters, or one of them."""
+    """The page's query parameters: a queue, and either filters or the id of one dead letter."""
 
     queue = forms.CharField(required=False)
     id = forms.UUIDField(required=False)
 
 
-#: The permission and the button that open personal members: nothing is changed, so no reason is asked for.
+#: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
+#: it does not ask for a reason.
 _REVEAL = "reveal"
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """The first letters of one queue, or one of them; by POST, what is to become of them."""
+    """List a queue's first dead letters or show one of them. On POST, apply the chosen action."""
     form = LetterForm(request.GET)
     selection = form.selection()
     revealed = request.POST.get("action") == _REVEAL
@@ -100,7 +102,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
                 return _apply(admin, request, store, queue)
             if letter_id:
                 selection = replace(selection, message_ids=(letter_id,))
-            # Links to the other queues, also where this queue cannot be read.
+            # Add the links to the other queues first, so that they appear even if this one fails.
             context |= {"queue": queue, "numbers": store.count(queues)}
             context["found"] = found = find(store, queue, selection, with_bodies=bool(letter_id))
             context["shown"] = ",".join(str(letter.id) for letter in found.letters)
@@ -112,7 +114,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
                     pages = [(each, content(each, _revealed)) for each in found.letters]
                 context["pages"] = pages
     except OutboxError as error:
-        # Names queues, hosts and settings, never a message.
+        # The error is safe to show: it names queues, hosts and settings, but no message data.
         context["problem"] = str(error)
     return admin.respond(request, "dead_letters.html", context, is_personal=revealed)
 
@@ -129,7 +131,7 @@ def _revealed(message: Message) -> str:
 def _audit_reveal(
     admin: MessagesAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
 ) -> None:
-    """Check the permission to reveal a letter's personal members, and write the audit log."""
+    """Check the permission to reveal a dead letter's personal fields, and write the audit log."""
     if not admin.may(request, _REVEAL):
         raise PermissionDenied
     if letter_id is None:
@@ -140,7 +142,7 @@ def _audit_reveal(
 def _apply(
     admin: MessagesAdmin, request: HttpRequest, store: DeadLetterStore, queue: str
 ) -> HttpResponse:
-    """Write the audit log, then requeue or discard the chosen letters."""
+    """Write the audit log, then requeue or discard the selected dead letters."""
     name = request.POST.get("action", "")
     if name not in ACTIONS or not admin.may(request, name):
         raise PermissionDenied

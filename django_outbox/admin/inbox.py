@@ -1,4 +1,4 @@
-"""Admin classes without actions: the inbox, stored responses, aggregate cursors, and the relays."""
+"""Read-only admin classes for the inbox, stored responses, aggregate cursors and relays."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from django_outbox.models import (
     StoredResponse,
 )
 
-# The relays in the admin, as each describes itself every few seconds.
+# Relay processes. Each relay updates its own row every few seconds.
 
 
 class RelayProcessAdmin(ReadOnlyAdmin[RelayProcess]):
-    """Which relays are at work, since when, and what they have done."""
+    """The admin that lists the relay processes with their status and message counts."""
 
     list_display = ("name", "is_at_work", "started_at", "seen_at", "topics", "published", "dead")
     ordering = ("-seen_at",)
@@ -38,27 +38,27 @@ class RelayProcessAdmin(ReadOnlyAdmin[RelayProcess]):
     readonly_fields = ("is_at_work", "open_breakers")
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        """The relays from the primary database, with ``is_alive`` by the database's clock."""
+        """Return the relays from the primary database, annotated with ``is_alive``."""
         return RelayProcess.objects.using(outbox_alias()).with_is_alive()
 
     @admin.display(description=_("running"), boolean=True)
     def is_at_work(self, relay: Any) -> bool:
-        """Seen within the last minute, and not stopped."""
+        """Return whether the relay was seen within the last minute and has not stopped."""
         return bool(relay.is_alive)
 
     @admin.display(description=_("open breakers"), empty_value="-")
     def open_breakers(self, relay: RelayProcess) -> str:
-        """The publishers whose broker takes no messages, and why."""
+        """Return the publishers whose circuit breaker is open, each with the reason."""
         return "; ".join(
             f"{alias}: {each.get('reason', '')}" for alias, each in relay.breakers.items()
         )
 
 
-# The inbox in the admin: searched by indexed columns only, shown without bodies and outcomes.
+# The inbox. Searches use only indexed columns, and response bodies and call outcomes are not shown.
 
 
 def consumer_names(rows: QuerySet[Any]) -> list[str]:
-    """The consumers that have rows, by a skip scan of the index that begins with their names."""
+    """Return the distinct consumer names in ``rows``, using one index lookup per name."""
     names: list[str] = []
     while True:
         after = rows.filter(consumer__gt=names[-1]) if names else rows
@@ -69,21 +69,21 @@ def consumer_names(rows: QuerySet[Any]) -> list[str]:
 
 
 class ConsumerFilter(admin.SimpleListFilter):
-    """By the consumers that this process knows; a search finds those of others too."""
+    """A filter that offers the consumers registered in this process. Use the search for others."""
 
     title = _("consumer")
     parameter_name = "consumer"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """The names of the registered consumers."""
+        """Return a choice for each registered consumer."""
         return [(name, name) for name in sorted({each.name for each in all_consumers()})]
 
     def has_output(self) -> bool:
-        """Apply the filter also where only the query string names a consumer."""
+        """Keep the filter active if the URL names a consumer, even if no consumer is registered."""
         return super().has_output() or self.value() is not None
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """The rows of one consumer."""
+        """Return the rows of the selected consumer, or all rows if none is selected."""
         name = self.value()
         if not name:
             return queryset
@@ -91,7 +91,7 @@ class ConsumerFilter(admin.SimpleListFilter):
 
 
 class ByMessageId(ReadOnlyAdmin[Row]):
-    """A search box that takes a message id, or a consumer's name."""
+    """An admin whose search box accepts a message id or the name of a consumer."""
 
     search_fields = ("message_id",)
     search_help_text = _("Enter a complete message id or the name of a consumer.")
@@ -99,7 +99,7 @@ class ByMessageId(ReadOnlyAdmin[Row]):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """By the index of consumer and message id, whatever the consumers are."""
+        """Search by message id across all consumers, or by consumer name."""
         term = search_term.strip()
         if not term:
             return queryset, False
@@ -107,14 +107,14 @@ class ByMessageId(ReadOnlyAdmin[Row]):
             message_id = UUID(term)
         except ValueError:
             return queryset.filter(consumer=term), False
-        # An event of this service's own is known to consumers by its source as well.
+        # Consumers may also have stored this service's event under an id derived from its source.
         ids = {message_id, event_identity(outbox_settings().source, term)}
         names = consumer_names(queryset.order_by())
         return queryset.filter(consumer__in=names, message_id__in=ids), False
 
 
 class ProcessedMessageAdmin(ByMessageId[ProcessedMessage]):
-    """What each consumer has processed."""
+    """The admin that lists the messages that each consumer has processed."""
 
     list_display = (
         "message_id",
@@ -129,28 +129,32 @@ class ProcessedMessageAdmin(ByMessageId[ProcessedMessage]):
     fields = (*list_display, "sequence")
 
     def get_ordering(self, request: HttpRequest) -> tuple[str, ...]:
-        """The last processed first; of one consumer by message id, which the index of both gives.
+        """Order by processing time, newest first, or by message id when filtering or searching.
 
-        Message ids of version 7 begin with the time, so that is much the same.
+        The second ordering uses the index on consumer and message id. It gives almost the same
+        result, because a version 7 UUID starts with a timestamp.
         """
         is_of_one = "consumer" in request.GET or request.GET.get("q")
         return ("-message_id",) if is_of_one else ("-processed_at",)
 
 
 class StoredResponseAdmin(ReadOnlyAdmin[StoredResponse]):
-    """Answers to idempotent requests: never their bodies, headers or keys."""
+    """The admin for stored responses to idempotent requests. It hides bodies, headers and keys."""
 
     list_display = ("id", "method", "status_code", "created_at", "expires_at")
     ordering = ("-expires_at",)
     fields = ("method", "status_code", "created_at", "expires_at", "lease_expires_at")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[StoredResponse]:
-        """Without bodies and headers."""
+        """Return the stored responses without loading their bodies or headers."""
         return super().get_queryset(request).defer("body", "headers")
 
 
 class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
-    """How far each aggregate has come, for consumers that drop what is stale."""
+    """The admin that shows the latest sequence number per consumer and aggregate.
+
+    Consumers use these numbers to skip stale messages.
+    """
 
     list_display = ("aggregate_type", "aggregate_id", "consumer", "sequence")
     ordering = ("consumer", "aggregate_type", "aggregate_id")
@@ -163,7 +167,7 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[AggregateCursor], search_term: str
     ) -> tuple[QuerySet[AggregateCursor], bool]:
-        """By the index of consumer, type and id, whatever the consumers are."""
+        """Search for an aggregate by its type and id, across all consumers."""
         if not search_term.strip():
             return queryset, False
         kind, number = split_aggregate(search_term.strip())

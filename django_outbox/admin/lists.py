@@ -1,4 +1,4 @@
-"""The admin's lists: their filters in the address, and pages of a table that is too large to be counted."""
+"""Filtering and pagination for admin lists whose tables are too large to count."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
 else:
     _Paginator = Paginator
 
-#: Seconds for which a list searches by unindexed columns; then it says how far it has come.
+#: The time limit for a search by unindexed columns. The list then says how far it has searched.
 SECONDS = 3.0
 
 
 class CappedPaginator(_Paginator):
-    """Counts no further than ``COUNTED`` rows; what lies behind them is reached by filtering."""
+    """A paginator that counts at most ``COUNTED`` rows. Use a filter to reach the other rows."""
 
     @cached_property
     def count(self) -> int:
-        """How many rows there are, or ``COUNTED`` where there are more."""
+        """Return the number of rows, or ``COUNTED`` if there are more."""
         if isinstance(self.object_list, list):
             return len(self.object_list)
         rows = cast("QuerySet[Any]", self.object_list)
@@ -47,12 +47,12 @@ class CappedPaginator(_Paginator):
 
     @property
     def is_capped(self) -> bool:
-        """Whether there may be more rows than were counted."""
+        """Return whether there may be more rows than were counted."""
         return self.count >= COUNTED
 
 
-# The filters in the address. The list, the confirmation page and the actions read the same text, so that an
-# action takes what the list has shown.
+# The filters in the URL. The list, the confirmation page and the actions all parse the same query
+# string, so that an action applies to the messages that the list showed.
 
 #: The separator of tags in the query string; no tag contains it.
 _BETWEEN_TAGS = ","
@@ -69,7 +69,7 @@ def _row_field() -> forms.IntegerField:
 
 
 class FilterForm(forms.Form):
-    """The query string of the list. Its times are in the current time zone."""
+    """The filters in the message list's query string. Times are in the current time zone."""
 
     state = forms.ChoiceField(required=False, choices=[("", ""), *MessageState.choices])
     topic = forms.CharField(
@@ -88,7 +88,7 @@ class FilterForm(forms.Form):
     before = _row_field()
 
     def clean_topic(self) -> str:
-        """A pattern, with the meaning that it has in routes."""
+        """Validate the topic as a pattern, in the same syntax as in routes."""
         pattern: str = self.cleaned_data["topic"]
         try:
             pattern_regex(pattern or "#")
@@ -97,7 +97,7 @@ class FilterForm(forms.Form):
         return pattern
 
     def selection(self) -> Selection | None:
-        """The messages that the address selects, or None where the form is not valid."""
+        """Return the ``Selection`` that the filters describe, or None if the form is invalid."""
         if not self.is_valid():
             return None
         clean = self.cleaned_data
@@ -117,27 +117,30 @@ class FilterForm(forms.Form):
         )
 
     def filters(self) -> list[forms.BoundField]:
-        """The fields that people fill in; the others come from links and from the search."""
+        """Return the visible filter fields. The other fields are set by links and by the search."""
         return [self[name] for name in ("topic", "error", "since", "until")]
 
     def carried(self) -> list[tuple[str, str]]:
-        """The current filters that the form keeps in hidden inputs."""
+        """Return the active filters that the form preserves in hidden inputs."""
         names = ("state", "aggregate", "correlation", "tag")
         return [(name, value) for name in names if (value := self.data.get(name))]
 
     @staticmethod
     def topics() -> list[str]:
-        """The registered topics, to choose from."""
+        """Return the registered topics, which the topic field offers as suggestions."""
         return sorted({each.topic for each in all_event_types()})
 
 
 def selection_in(query: str) -> Selection | None:
-    """The messages that a query string selects; None where it cannot be read."""
+    """Return the ``Selection`` that a query string describes, or None if it is invalid."""
     return FilterForm(QueryDict(query.lstrip("?"))).selection()
 
 
 def query_string(selection: Selection, **changes: Any) -> str:
-    """The query string that selects the same, with some of it changed; None takes a filter out."""
+    """Return the query string for a selection, with the parameters in ``changes`` overridden.
+
+    A value of None removes that parameter.
+    """
     aggregate = selection.aggregate_id
     if selection.aggregate_type or ":" in aggregate:
         aggregate = f"{selection.aggregate_type}:{aggregate}"
@@ -160,7 +163,11 @@ def query_string(selection: Selection, **changes: Any) -> str:
 
 
 def split_aggregate(text: str) -> tuple[str, str]:
-    """Type and id out of ``type:id``. Of a bare id, or ``:id`` where it has a colon, any type."""
+    """Split ``type:id`` into the aggregate type and id.
+
+    For a plain id the type is empty, which matches any type. An id that contains a colon can be
+    written as ``:id``.
+    """
     kind, colon, rest = text.partition(":")
     return (kind, rest) if colon and rest else ("", text)
 
@@ -173,29 +180,29 @@ def _as_input(moment: datetime | None) -> str:
 
 
 class Keys(list[int]):
-    """Primary keys, of which Django makes pages as of a queryset."""
+    """A list of primary keys that Django's change list can paginate like a queryset."""
 
     def _clone(self) -> Keys:
         return self
 
 
 class MessageList(ChangeList):
-    """One page of messages. Each statement reads a bounded number of rows, whatever lies in the table."""
+    """The change list for messages. Each of its queries reads a limited number of rows."""
 
     form: FilterForm
     selection: Selection
     found: FoundMessages | None
-    """The messages, the newest first, where no index knows the list."""
+    """The result of the table scan, newest first, or None if an index covers the filters."""
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
-        """The query parameters that are not ``FilterForm``'s. Django checks them by ``lookup_allowed``."""
+        """Return the parameters that ``FilterForm`` does not handle, for Django to validate."""
         left = super().get_filters_params(params)
         return {name: value for name, value in left.items() if name not in FilterForm.base_fields}
 
     def get_queryset(
         self, request: HttpRequest, exclude_parameters: list[str | None] | None = None
     ) -> QuerySet[OutboxMessage]:
-        """What the query string selects, in its own order. Any other look-up is refused by Django."""
+        """Return the messages that the query string selects. Django rejects any other lookups."""
         self.get_filters(request)
         self.filter_specs, self.has_filters, self.has_active_filters = [], False, False
         self.clear_all_filters_qs = "?"
@@ -216,7 +223,7 @@ class MessageList(ChangeList):
         return messages  # of which get_results takes a page of what was found
 
     def get_results(self, request: HttpRequest) -> None:
-        """A page, and how many there are. The state is annotated to the rows of the page alone."""
+        """Load the current page and the result count. Annotate only that page with states."""
         messages = self.queryset
         if self.found is not None:
             # Django paginates the primary keys; then the rows of one page are fetched.
@@ -231,25 +238,25 @@ class MessageList(ChangeList):
 
     @property
     def this_page(self) -> dict[str, Any]:
-        """Return what the action bar reads of a list, as if the list had only the current page."""
+        """Return the context for the action bar, as if the list contained only the current page."""
         rows = self.result_list
         return {"model_admin": self.model_admin, "result_list": rows, "result_count": len(rows)}
 
     @property
     def filters(self) -> str:
-        """The query string that selects this list."""
+        """Return the query string that selects this list."""
         return query_string(self.selection)
 
     @property
     def further(self) -> str:
-        """The query string that goes on where the search ended early; empty: all was looked through."""
+        """Return the query string that resumes an incomplete search, or "" if it was complete."""
         if self.found is None or self.found.looked_to is None:
             return ""
         return query_string(self.selection, before=self.found.looked_to)
 
     @property
     def looked_back_to(self) -> datetime | None:
-        """When the last message was enqueued that was looked at, where the search ended early."""
+        """Return the creation time of the last scanned message, if the search was incomplete."""
         if self.found is None or self.found.looked_to is None:
             return None
         last = self.root_queryset.filter(pk=self.found.looked_to)
@@ -257,7 +264,7 @@ class MessageList(ChangeList):
 
     @property
     def tabs(self) -> list[dict[str, Any]]:
-        """A link for each state, which keeps the other filters."""
+        """Return a tab for each message state. The tabs' links keep the other filters."""
         states: list[MessageState | None] = [None, *MessageState]
         return [
             {
@@ -271,7 +278,7 @@ class MessageList(ChangeList):
 
     @property
     def parts(self) -> list[dict[str, str]]:
-        """The filters beside the state, each with a link that takes it out."""
+        """Return the active filters other than the state, each with a link that removes it."""
         return [
             {
                 "label": label,

@@ -1,6 +1,7 @@
-"""OutboxMessageAdmin: the list of messages, their search, a message's page, and the URLs of the other pages.
+"""The admin for outbox messages: the list, the search, the detail page and the URL patterns.
 
-Nothing can be edited. The list fetches no payload and counts no table; see docs/howto/admin.md.
+Messages cannot be edited. The list does not load payloads or count the whole table. See
+docs/howto/admin.md.
 """
 
 from __future__ import annotations
@@ -56,14 +57,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_outbox.admin.messages")
 
-# The search: a POST, so that what is typed gets into no address, no log and no history.
-#
-# The browser is redirected to the list of the matches. Its URL holds only values that are stored in clear,
-# or a person's blind-index tag.
+# The search uses POST, so that the search term does not appear in URLs, logs or the browser
+# history. The browser is then redirected to the list of matches. That URL contains only values that
+# are stored in plaintext, or the blind index tag of a personal value.
 
 
 def people_can_be_searched() -> bool:
-    """Whether some event type says by which member its messages can be found, and keys are there."""
+    """Return whether the encryption app is installed and any event type defines ``index_by``."""
     return apps.is_installed("django_outbox.encryption") and any(
         each.index_by for each in all_event_types()
     )
@@ -71,7 +71,9 @@ def people_can_be_searched() -> bool:
 
 @sensitive_variables("text")
 def search_page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse:
-    """By message id, aggregate (``id`` or ``type:id``), correlation id, or a person's whole value."""
+    """Search by message id, aggregate, correlation id or personal value, and redirect to the
+    result.
+    """
     text = request.POST.get("text", "").strip()
     if request.method != "POST" or not text:
         return HttpResponseRedirect(admin.list_address())
@@ -83,7 +85,7 @@ def search_page(admin: OutboxMessageAdmin, request: HttpRequest) -> HttpResponse
         selection = _by_aggregate_or_correlation(admin, request, among, text)
         selection = selection or _by_person(admin, request, among, text)
     except DatabaseError as error:
-        # Not raised: an error report shows the parameters of the query in the frames of Django.
+        # Do not re-raise, because an error report would show the search term in Django's frames.
         kind = type(error).__name__
         logger.error(
             "The search in the admin failed: %s.",
@@ -110,7 +112,10 @@ def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
 def _by_aggregate_or_correlation(
     admin: OutboxMessageAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
 ) -> Selection | None:
-    """Search the columns that are stored in clear. The text gets into a URL only where it matches."""
+    """Search the aggregate and correlation id columns, which are stored in plaintext.
+
+    The search term is put into a URL only if it matches a stored value.
+    """
     if len(text) > 360 or "\x00" in text:
         return None
     kind, rest = split_aggregate(text)
@@ -142,7 +147,7 @@ def _by_person(
     try:
         tags = tags_to_search(text, among.db)
     except EncryptionError as error:
-        # Names the keyring and the key, never the value.
+        # The error is safe to show: it names the keyring and the key, but not the searched value.
         admin.message_user(request, str(error), messages.ERROR)
         return None
     selection = Selection(index_tags=tuple(tags))
@@ -154,19 +159,19 @@ def _by_person(
 
 @dataclass(frozen=True, slots=True)
 class TimelineEntry:
-    """A past or coming step of a message."""
+    """One past or upcoming step in the timeline of a message."""
 
     at: datetime | None
     title: str
     detail: str = ""
     kind: str = ""
-    """``good``, ``bad``, ``person`` or empty: how the entry is styled."""
+    """The style of the entry: ``good``, ``bad``, ``person`` or an empty string."""
 
 
 def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[TimelineEntry]:
-    """The past entries by time, then the attempts, then the present state.
+    """Return a message's timeline: past events by time, then its attempts, then its current state.
 
-    A row keeps the last attempt only: who made the ones before is in the relays' logs.
+    The row records only the last attempt. Earlier attempts appear only in the relays' logs.
     """
     clock: datetime = message.clock  # type: ignore[attr-defined]  # annotated
     past = [
@@ -191,7 +196,7 @@ def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[Timeli
 
 
 def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
-    # Before the last requeue there were others: a requeue forgets them.
+    # A requeue of a dead message resets the count, so attempts before that are not included.
     if message.attempts and message.published_at is None:
         title = ngettext("%d attempt", "%d attempts", message.attempts) % message.attempts
         by = _("the last one by %s") % message.leased_by if message.leased_by else ""
@@ -239,14 +244,14 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
             pass
 
 
-# The page of one message: its timeline, its payload with personal members masked, and what blocks it.
+# The detail page of a message: its timeline, its masked payload and the message that blocks it.
 
 #: The states in which something can be done about the last error.
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
 
 
 def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
-    """One message with payload and headers, or None. The arguments of a task's call are left out."""
+    """Return a message with its payload and headers, or None. Task arguments are masked."""
     try:
         pk = int(object_id)
     except ValueError:
@@ -267,7 +272,7 @@ def _message_page(
     *,
     revealed: bool = False,
 ) -> HttpResponse:
-    """Render a message's page; with ``revealed`` it shows personal data and is not cached."""
+    """Render a message's page. If ``revealed`` is true, show personal data and forbid caching."""
     among = admin.get_queryset(request)
     state = state_of(message)
     topic, payload = message.topic, message.payload
@@ -279,7 +284,7 @@ def _message_page(
         "message": message,
         "state": state,
         "timeline": timeline(message, entries_of(message)),
-        # Elsewhere the error is history, and the advice on it would be wrong.
+        # In other states the error is in the past, so advice about it would be misleading.
         "explanation": explain(message.last_error) if state in _FAILED else "",
         "payload": revealed_html(topic, payload, message.message_id)
         if revealed
@@ -300,7 +305,11 @@ def _message_page(
 
 
 def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResponse:
-    """The page with personal data in clear: a POST, with a permission of its own, and noted down first."""
+    """Show a message with its personal data decrypted.
+
+    This requires a POST request and the reveal permission, and it is recorded in the admin log
+    first.
+    """
     if request.method != "POST":
         return HttpResponseRedirect(admin.page_address(pk))
     if not admin.may(request, "reveal"):
@@ -323,8 +332,12 @@ _ERROR_SHOWN = 80
 
 
 class OutboxMessageAdmin(MessagesAdmin):
-    """Permissions: ``view_outboxmessage`` to see, ``requeue_``, ``discard_`` and
-    ``replay_outboxmessage`` to act, ``reveal_outboxmessage`` to read personal data."""
+    """The admin for outbox messages.
+
+    Viewing messages requires the ``view_outboxmessage`` permission. The actions require
+    ``requeue_outboxmessage``, ``discard_outboxmessage`` and ``replay_outboxmessage``. Reading
+    personal data requires ``reveal_outboxmessage``.
+    """
 
     list_display = ("topic_and_id", "state", "aggregate", "timing", "attempts", "error")
     list_display_links = ("topic_and_id",)
@@ -339,13 +352,13 @@ class OutboxMessageAdmin(MessagesAdmin):
     # Views.
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        """The change list whose queries are capped."""
+        """Return the change list class whose queries each read a limited number of rows."""
         return MessageList
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """The list, below the dashboard."""
+        """Show the list of messages, with the dashboard above it."""
         context = {
             "title": _("Outbox messages"),
             "can_search_people": people_can_be_searched(),
@@ -367,7 +380,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        """The page of one message."""
+        """Show the detail page of one message."""
         if request.method not in {"GET", "HEAD"} or not self.has_view_permission(request):
             raise PermissionDenied
         message = _read_message(self.get_queryset(request), unquote(object_id))
@@ -377,7 +390,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         return _message_page(self, request, message, extra_context or {})
 
     def get_urls(self) -> list[URLPattern]:
-        """Django's URLs, preceded by those of the dashboard, dead letters, search, actions and reveal."""
+        """Return Django's URL patterns, preceded by those of the outbox's additional pages."""
         return [
             self.extra_path("dashboard/", dashboard.page, "dashboard"),
             self.extra_path("dashboard/panel/", dashboard.panel, "panel"),
@@ -391,7 +404,7 @@ class OutboxMessageAdmin(MessagesAdmin):
     # Permissions.
 
     def actions_on(self, request: HttpRequest, state: MessageState | None) -> list[MessageAction]:
-        """What the user may do to messages of this state."""
+        """Return the actions that the user may apply to messages in this state."""
         return [
             action
             for action in ACTIONS.values()
@@ -399,35 +412,35 @@ class OutboxMessageAdmin(MessagesAdmin):
         ]
 
     def has_requeue_permission(self, request: HttpRequest) -> bool:
-        """Django calls this for the admin action that names the permission."""
+        """Return whether the user may requeue messages."""
         return self.may(request, "requeue")
 
     def has_discard_permission(self, request: HttpRequest) -> bool:
-        """Django calls this for the admin action that names the permission."""
+        """Return whether the user may discard messages."""
         return self.may(request, "discard")
 
     def has_replay_permission(self, request: HttpRequest) -> bool:
-        """Django calls this for the admin action that names the permission."""
+        """Return whether the user may replay messages."""
         return self.may(request, "replay")
 
     # Columns.
 
     @admin.display(description=gettext_lazy("message"))
     def topic_and_id(self, message: OutboxMessage) -> SafeString:
-        """The topic, and below it the message id."""
+        """Return HTML that shows the topic with the message id below it."""
         return format_html(
             '{} <span class="outbox-id">{}</span>', message.topic, message.message_id
         )
 
     @admin.display(description=gettext_lazy("state"))
     def state(self, message: OutboxMessage) -> SafeString:
-        """The state as a badge."""
+        """Return the message's state as an HTML badge."""
         state = state_of(message)
         return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)
 
     @admin.display(description=gettext_lazy("aggregate"), empty_value="-")
     def aggregate(self, message: OutboxMessage) -> SafeString | str:
-        """Type and id, with a link to all messages of the aggregate."""
+        """Return the aggregate's type and id as a link to all messages of that aggregate."""
         if not message.aggregate_id:
             return ""
         name = f"{message.aggregate_type} {message.aggregate_id}".strip()
@@ -435,7 +448,7 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.display(description=gettext_lazy("when"))
     def timing(self, message: OutboxMessage) -> SafeString:
-        """What counts in the message's state: since when it is due, or when it is tried next."""
+        """Return the time that is relevant in the message's state, such as when it is next due."""
         clock = message.clock  # type: ignore[attr-defined]  # annotated
         match state_of(message):
             case MessageState.PUBLISHED:
@@ -456,7 +469,7 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.display(description=gettext_lazy("last error"))
     def error(self, message: OutboxMessage) -> str:
-        """The beginning of the last error."""
+        """Return the beginning of the message's last error."""
         text = message.last_error
         return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
 
@@ -464,15 +477,15 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.action(description=gettext_lazy("Requeue selected…"), permissions=["requeue"])
     def requeue_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Show the confirmation page."""
+        """Show the confirmation page for requeueing the selected messages."""
         return actions.confirmation_page(self, request, ACTIONS["requeue"])
 
     @admin.action(description=gettext_lazy("Discard selected…"), permissions=["discard"])
     def discard_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Show the confirmation page."""
+        """Show the confirmation page for discarding the selected messages."""
         return actions.confirmation_page(self, request, ACTIONS["discard"])
 
     @admin.action(description=gettext_lazy("Replay selected…"), permissions=["replay"])
     def replay_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Show the confirmation page."""
+        """Show the confirmation page for replaying the selected messages."""
         return actions.confirmation_page(self, request, ACTIONS["replay"])

@@ -1,7 +1,8 @@
-"""A payload as people see it: pretty, its personal members masked or, on request, opened.
+"""Render a payload as indented JSON, with its personal fields masked or, on request, decrypted.
 
-Personal is what the schema of any version of the topic marks, and whatever is sealed. A member that
-cannot be opened says why, and the others are shown all the same.
+A field is personal if it is encrypted, or if the schema of any version of the topic marks it as
+personal. If a field cannot be decrypted, the reason is shown in its place, and the other fields are
+still shown.
 """
 
 from __future__ import annotations
@@ -26,35 +27,38 @@ from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import open_members, personal_members
 from django_outbox.event_types.sensitive_fields import Member
 
-#: Characters of a payload that are shown; one of a mebibyte would stop a browser.
+#: The maximum number of characters shown. A payload of a megabyte would freeze the browser.
 SHOWN = 100_000
 
 
 def masked_html(topic: str, payload: Any) -> SafeString:
-    """The payload without anything personal."""
+    """Return the payload as HTML, with its personal fields masked."""
     return _rendered(topic, payload, _masked)
 
 
 def revealed_html(topic: str, payload: Any, event_id: UUID | str) -> SafeString:
-    """The payload with its personal members opened: for who may see them, and never to be cached."""
+    """Return the payload as HTML, with its personal fields decrypted.
+
+    The caller must check the user's permission and must not let the result be cached.
+    """
     return _rendered(topic, payload, partial(_opened, topic, event_id))
 
 
 def has_personal(topic: str, payload: Any) -> bool:
-    """Whether the payload holds anything that is masked."""
+    """Return whether the payload contains any personal field."""
     return bool(personal_members(topic, [payload]))
 
 
 def pretty(value: Any) -> str:
-    """JSON with an indent of two, cut off after ``SHOWN`` characters."""
+    """Return the value as indented JSON, truncated after ``SHOWN`` characters."""
     text = json.dumps(value, indent=2, ensure_ascii=False, cls=DjangoJSONEncoder)
     return text if len(text) <= SHOWN else f"{text[:SHOWN]}\n…"
 
 
 def _rendered(topic: str, payload: Any, show: Callable[[Member], SafeString]) -> SafeString:
     __traceback_hide__ = True
-    # Members are replaced by placeholders, and the placeholders by HTML once the JSON is escaped.
-    # The nonce is random, so no payload can hold a placeholder.
+    # Replace personal fields with placeholders, escape the JSON, then replace the placeholders with
+    # HTML. The nonce is random, so a payload cannot contain a placeholder.
     nonce = uuid4().hex
     holder = [deepcopy(payload)]
     shown: list[SafeString] = []
@@ -86,7 +90,7 @@ def _opened(topic: str, event_id: UUID | str, member: Member) -> SafeString:
             ring = keyring_if_configured()
             open_members([member], ring, topic, event_id)
         except EncryptionError as error:
-            # The error's own text names places and keys, never values.
+            # The error is safe to show: it names paths and keys, but never values.
             return format_html(
                 '<span class="outbox-masked">{} <strong class="outbox-unreadable">{}</strong></span>',
                 MASK,

@@ -1,8 +1,9 @@
-"""The archive, which gets messages before pruning deletes them.
+"""Archive messages before pruning deletes them.
 
-An archive is a callable that takes a batch of ``ArchivedMessage`` and returns when they are safe. Where
-it raises, nothing of the batch is deleted. A batch may come again, after a crash between the two: an
-archive that must not hold a message twice goes by the message id. Personal members stay sealed.
+An archive is a callable that receives a batch of ``ArchivedMessage`` objects and returns when it
+has stored them. If it raises an exception, no message of the batch is deleted. After a crash
+between archiving and deleting, the archive receives the same batch again, and it can detect the
+duplicates by message id. Personal fields stay encrypted.
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ from django_outbox.models import OutboxMessage
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchivedMessage:
-    """A message as it was when it left the table. ``repr`` shows no payload, no id of an aggregate."""
+    """A copy of an outbox message that is about to be deleted.
+
+    The ``repr`` omits the fields that may contain personal data, such as the payload and the
+    aggregate id.
+    """
 
     message_id: str
     topic: str
@@ -38,7 +43,7 @@ class ArchivedMessage:
     aggregate_id: str = field(repr=False)
     sequence: int | None
     payload: str = field(repr=False)
-    """JSON text, exactly as stored."""
+    """The payload as JSON text, exactly as it is stored in the database."""
     headers: Mapping[str, Any] = field(repr=False)
     correlation_id: str = field(repr=False)
     causation_id: str = field(repr=False)
@@ -48,26 +53,33 @@ class ArchivedMessage:
     created_at: datetime
     available_at: datetime
     published_at: datetime | None
-    """None for what was discarded, or died."""
+    """The time of publication, or None for a discarded or dead message."""
 
 
 class Archive(Protocol):
-    """Keeps messages. Made once for each pruning."""
+    """A callable that stores messages before they are deleted. Each pruning run creates one."""
 
     def __call__(self, rows: Sequence[ArchivedMessage]) -> object:
-        """Store the messages durably, then return. Never called with an empty batch or in a transaction."""
+        """Store the messages durably before returning.
+
+        The batch is never empty, and no database transaction is open during the call.
+        """
         ...
 
 
 class JsonLinesArchive:
-    """One file of JSON lines for each batch, in one of the project's ``STORAGES``.
+    """An archive that writes each batch to a JSON Lines file in a Django storage.
 
-    ``STORAGE`` is the alias, ``PREFIX`` begins each file's name: ``outbox/2026/12/01/…``. The day is
-    that of the first message's enqueueing.
+    File names look like ``outbox/2026/12/01/…``. The date is the day on which the oldest message of
+    the batch was enqueued.
+
+    :param storage: An alias in Django's ``STORAGES`` setting (the ``STORAGE`` option).
+    :param prefix: The text that every file name starts with (the ``PREFIX`` option).
+    :raises ImproperlyConfiguredOutbox: If the alias is not in ``STORAGES``.
     """
 
     def __init__(self, *, storage: str = "default", prefix: str = "outbox/") -> None:
-        """Raises ``ImproperlyConfiguredOutbox`` for an alias that is not in ``STORAGES``."""
+        """Look up the storage, and raise ``ImproperlyConfiguredOutbox`` if its alias is unknown."""
         try:
             self._storage: Storage = storages[storage]
         except InvalidStorageError as error:
@@ -75,7 +87,7 @@ class JsonLinesArchive:
         self._prefix = prefix
 
     def __call__(self, rows: Sequence[ArchivedMessage]) -> None:
-        """Write the file. The storage gives it another name where there is one of this name already."""
+        """Write the batch to a new file. If the file name is taken, the storage chooses another."""
         first = min(rows, key=lambda row: row.created_at)
         name = f"{self._prefix}{first.created_at:%Y/%m/%d}/{first.created_at:%H%M%S}-{first.message_id}"
         lines = "".join(f"{_line(row)}\n" for row in rows)
@@ -83,14 +95,17 @@ class JsonLinesArchive:
 
 
 class ArchiveInUse:
-    """The configured archive, and its name for people."""
+    """The configured archive, together with the name that error messages use for it."""
 
     def __init__(self, name: str, keep: Archive) -> None:
         self._name = name
         self._keep = keep
 
     def keep(self, rows: QuerySet[OutboxMessage]) -> list[int]:
-        """Hand the rows over; returns their ids. Raises ``ArchiveFailed``, whatever the archive raises."""
+        """Pass the messages to the archive and return their primary keys.
+
+        :raises ArchiveFailed: If the archive raises any exception.
+        """
         with_text = rows.annotate(stored_payload=Cast("payload", TextField())).order_by("id")
         found: list[Any] = list(with_text.values("id", *_COLUMNS, "stored_payload"))
         ids = [row.pop("id") for row in found]
@@ -108,7 +123,10 @@ class ArchiveInUse:
 
 
 def configured_archive() -> ArchiveInUse | None:
-    """The archive of ``OUTBOX["ARCHIVE"]``. Raises ``ImproperlyConfiguredOutbox`` where it cannot be made."""
+    """Return the archive that ``OUTBOX["ARCHIVE"]`` configures, or None if there is none.
+
+    :raises ImproperlyConfiguredOutbox: If the archive cannot be imported or instantiated.
+    """
     config = outbox_settings().archive
     if config is None:
         return None
@@ -138,8 +156,10 @@ def configured_archive() -> ArchiveInUse | None:
 
 
 def parts_by_size(sizes: Iterable[tuple[int, int]], most: int) -> Iterator[list[int]]:
-    """Row ids, given with the bytes of their messages, in parts of at most ``most`` bytes; at least one
-    in each, whatever its size."""
+    """Split ``(row id, size)`` pairs into lists of ids that total at most ``most`` bytes each.
+
+    A message that is larger than ``most`` gets a list of its own.
+    """
     part: list[int] = []
     total = 0
     for row_id, size in sizes:
@@ -166,7 +186,7 @@ def _archived(row: dict[str, Any]) -> ArchivedMessage:
 
 def _line(row: ArchivedMessage) -> str:
     others = asdict(row)
-    # A line break in JSON text stands between its parts, never inside of one.
+    # JSON text has line breaks only between tokens, never inside a string, so they can be replaced.
     payload = others.pop("payload").replace("\r", " ").replace("\n", " ")
     head = json.dumps(others, default=datetime.isoformat, ensure_ascii=False)
     return f'{head[:-1]}, "payload": {payload}}}'

@@ -1,4 +1,4 @@
-"""What people do to messages: requeue what failed, discard what nobody needs, replay what was published."""
+"""The operations that change stored messages on request: requeue, discard and replay."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from django_outbox.operations.search import Search
 from django_outbox.operations.selection import Selection, every_message
 from django_outbox.routing import CELERY_TASKS, EVENT_KINDS, Kind
 
-#: Rows a transaction: short enough that relays, which take turns with it, hardly wait.
+#: The number of rows changed per transaction. It is small because relays wait for each transaction.
 CHUNK = 1_000
-#: Characters of a reason that ``last_error`` keeps.
+#: The maximum number of characters of a discard reason that are stored in ``last_error``.
 REASON_LENGTH = 500
 
 #: The messages that an operation is applied to.
 Messages: TypeAlias = OutboxMessageQuerySet | Search
-#: Called after each chunk with the number of messages looked at so far.
+#: A callback that is called after each chunk with the number of messages inspected so far.
 Progress: TypeAlias = Callable[[int], object]
 
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """What became of the messages that an operation was given. What it left alone is as it was."""
+    """The numbers of messages that an operation changed and skipped."""
 
     changed: int = 0
     in_flight: int = 0
-    """Left alone: a relay is publishing them."""
+    """The number of messages skipped because a relay is publishing them."""
     others: int = 0
-    """Left alone: not of a kind that the operation takes."""
+    """The number of messages skipped because the operation does not apply to their state."""
 
 
 def requeue(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None) -> Changed:
-    """Make those of these messages that have failed due now.
+    """Make the dead and retrying messages among ``messages`` due immediately.
 
-    Dead ones become pending again, their attempts forgotten. Those that wait for their next try have
-    it now, with the attempts that they have left, and keep their turn within their aggregate.
-    ``last_error`` is kept, as the reason why it had failed.
+    Dead messages become pending again, and their attempt count is reset. Retrying messages keep
+    their attempt count and their position within their aggregate. ``last_error`` is not cleared, so
+    it still shows why the message failed.
     """
     return _change(messages, _requeue, chunk, progress)
 
@@ -52,29 +52,29 @@ def requeue(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None
 def discard(
     messages: Messages, *, reason: str = "", chunk: int = CHUNK, progress: Progress | None = None
 ) -> Changed:
-    """Discard the dead and the pending ones of these messages; what they blocked goes on.
+    """Discard the dead and pending messages among ``messages``, which unblocks later messages.
 
-    The reason is kept, as a line of its own below the last error: write no personal data into it.
-    Retention counts from now.
+    The reason is appended to ``last_error`` on a new line, so it must not contain personal data.
+    The retention period of a discarded message starts now.
     """
     line = f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
     return _change(messages, lambda rows: _discard(rows, line), chunk, progress)
 
 
 def replay(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None) -> Changed:
-    """Make the published ones of these messages pending again, due now, for every consumer.
+    """Make the published messages among ``messages`` pending, so that they are sent again.
 
-    They keep their message ids: a consumer that has processed one skips it, as long as its inbox
-    remembers. They are sent in their old order, but after what was published meanwhile.
+    The messages keep their ids, so a consumer skips those that are still recorded in its inbox.
+    They are sent in their original order, but after any messages that have been published since.
     """
     return _change(messages, _replay, chunk, progress)
 
 
 def id_chunks(messages: Messages, size: int = CHUNK) -> Iterator[list[int]]:
-    """The row ids of the messages in id order, at most ``size`` at a time; no list of all is held.
+    """Yield the primary keys of the messages in ascending order, at most ``size`` at a time.
 
-    Each chunk is read when it is asked for, from where the last one ended: a selection that shrinks
-    while it is worked on loses no row.
+    Each chunk is queried on demand and starts after the last id of the previous chunk. No row is
+    therefore skipped if the caller's changes remove earlier rows from the selection.
     """
     if isinstance(messages, Search):
         yield from messages.id_chunks(size)
@@ -91,10 +91,10 @@ def _change(
     chunk: int,
     progress: Progress | None,
 ) -> Changed:
-    """Apply ``change``, which returns how many rows it changed, to a chunk of rows at a time.
+    """Apply ``change`` to the messages in chunks. ``change`` returns the number of changed rows.
 
-    Each chunk commits on its own: a selection of any size holds no long lock, and what was done stays
-    done when it is interrupted. A transaction that the database takes back is run again.
+    Each chunk commits separately, so locks are held only briefly, and an interruption does not undo
+    completed chunks. If the database aborts a transaction, the chunk is retried.
     """
     changed = in_flight = seen = 0
     database = database_for(every_message().db)
@@ -102,8 +102,8 @@ def _change(
         rows = every_message().filter(id__in=ids)
 
         def work(rows: OutboxMessageQuerySet = rows) -> tuple[int, int]:
-            # Pending rows are locked. Were they passed over by a claim and the transaction taken back,
-            # they would come after their successors.
+            # Do not run at the same time as a claim. If a claim skipped these locked rows and this
+            # transaction then rolled back, they would be published after their successors.
             with database.transaction_between_claims():
                 # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
                 return change(rows), len(rows.in_flight().values_list("id"))
@@ -115,19 +115,19 @@ def _change(
     return Changed(changed, in_flight, seen - changed - in_flight)
 
 
-# Each UPDATE has the status in its own condition: whatever has become of a row since it was chosen, only one
-# of a kind that the operation takes changes.
+# Each UPDATE repeats the status in its WHERE clause. A row whose status has changed since it was
+# selected is therefore updated only if the operation still applies to it.
 
 
 def _requeue(rows: OutboxMessageQuerySet) -> int:
-    # Attempts are what blocks the later ones of an aggregate: without them these could go first. One that is
-    # due already stays due since then, and an unroutable one has its full time again.
+    # Keep the attempt count, because it is what blocks the aggregate's later messages. A message
+    # that is already due keeps its due time. For an unroutable message, the timeout starts again.
     time_again = Case(When(unroutable_since__isnull=False, then=DatabaseNow()))
     waiting = rows.retrying().update(
         available_at=Least(F("available_at"), DatabaseNow()), unroutable_since=time_again
     )
-    # Relays take what has been due longest. Due since it was written, a message goes before those of its
-    # aggregate that have waited behind it.
+    # Relays claim the messages with the earliest due time first. Setting the due time to the
+    # creation time puts a message ahead of the later messages of its aggregate.
     due_again = Case(When(aggregate_id="", then=DatabaseNow()), default=F("created_at"))
     return waiting + rows.dead().update(
         status=Status.PENDING,
@@ -144,7 +144,8 @@ def _discard(rows: OutboxMessageQuerySet, line: str) -> int:
         output_field=TextField(),
     )
     free = rows.not_leased().filter(status__in=(Status.PENDING, Status.DEAD))
-    # A lease that is over goes with it: should its relay still come back, it finds the lease lost.
+    # Clear any expired lease too, so that a relay that resumes late finds that it has lost the
+    # lease.
     return free.update(
         status=Status.DISCARDED,
         available_at=DatabaseNow(),
@@ -155,7 +156,7 @@ def _discard(rows: OutboxMessageQuerySet, line: str) -> int:
 
 
 def _replay(rows: OutboxMessageQuerySet) -> int:
-    # By the topic's route as it is today, whoever has published them before.
+    # Use each topic's current route, regardless of whether a relay or Debezium published it before.
     routes = outbox_settings().routes
     captured: list[int] = []
     if routes.of_kind(Kind.DEBEZIUM).routes:
@@ -184,10 +185,10 @@ def _replay(rows: OutboxMessageQuerySet) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One of the operations, as commands and the admin offer it."""
+    """The description of an operation, shared by the management commands and the admin."""
 
     name: str
-    """Names the command and the permission too: ``requeue_outboxmessage``."""
+    """The name that is used in the command and the permission, as in ``requeue_outboxmessage``."""
     run: Callable[..., Changed]
     takes: Q
     """The condition for messages that the action changes, unless they are in flight."""
@@ -197,10 +198,15 @@ class Action:
     """Whether the action skips pending messages that were never tried."""
     keeps_reason: bool = False
     reruns_tasks: bool = False
-    """Whether the action makes a Celery task run a second time: no inbox stops a call."""
+    """Whether the action runs a Celery task again. Task messages are not deduplicated by an inbox.
+    """
 
     def takes_from(self, selection: Selection) -> Q:
-        """``takes`` for a filter's messages. A Celery task runs again only where the filter names it."""
+        """Return the condition for the messages of this selection that the action changes.
+
+        If the action would run Celery tasks again, task messages are included only if the selection
+        names them by message id, correlation id or topic.
+        """
         names_calls = (
             selection.message_ids
             or selection.correlation_id

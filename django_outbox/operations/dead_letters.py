@@ -27,18 +27,25 @@ from django_outbox.text import printable
 
 logger = logging.getLogger("django_outbox.operations.dead_letters")
 
-#: Letters of one queue that are shown.
+#: The maximum number of dead letters that are listed for one queue.
 SHOWN: Final = 1_000
 
 
 def dead_letters() -> DeadLetterStore:
-    """The dead-letter store of this service's brokers. Raises ``ImproperlyConfiguredOutbox``."""
+    """Return the store that gives access to the dead letters on this service's brokers.
+
+    :raises ImproperlyConfiguredOutbox: If the broker settings are invalid.
+    """
     stores = {broker.alias: broker.dead_letters() for broker in configured_brokers()}
     return SeveralStores(stores) if any(stores) else stores[""]
 
 
 def count_dead_letters() -> dict[str, int | None]:
-    """How many letters wait in each queue of this service; None where the broker does not say. Raises nothing."""
+    """Return the number of dead letters in each of this service's dead-letter queues.
+
+    A count is None if the broker does not report it. Broker and configuration errors are not
+    raised.
+    """
     try:
         store = dead_letters()
     except ImproperlyConfiguredOutbox:  # the system checks report wrong settings
@@ -52,23 +59,26 @@ def count_dead_letters() -> dict[str, int | None]:
 
 @dataclass(frozen=True, slots=True)
 class FoundLetters:
-    """The letters of one queue that a selection chooses."""
+    """The dead letters in one queue that match a selection."""
 
     queue: str
     letters: tuple[DeadLetter, ...]
-    """Without bodies, unless they were asked for."""
+    """The matching dead letters. Their bodies are empty unless ``with_bodies`` was set."""
     visit: Visit
 
     @property
     def is_cut(self) -> bool:
-        """Whether the queue has more letters than were looked at."""
+        """Return whether the queue has more dead letters than were inspected."""
         return self.visit.seen < self.visit.total
 
 
 def find(
     store: DeadLetterStore, queue: str, selection: Selection, *, with_bodies: bool = False
 ) -> FoundLetters:
-    """Look among the first ``SHOWN`` letters of the queue; for named ones, among all."""
+    """Return the dead letters in the queue that match the selection.
+
+    Only the first ``SHOWN`` dead letters are inspected, unless the selection names message ids.
+    """
     letters: list[DeadLetter] = []
 
     def note(letter: DeadLetter) -> Decision:
@@ -89,9 +99,10 @@ def change(
     reason: str = "",
     progress: Callable[[int], object] = lambda seen: None,
 ) -> Visit:
-    """Requeue or discard every letter of the queue that the selection chooses.
+    """Requeue or discard every dead letter in the queue that matches the selection.
 
-    Each is logged before, with the reason: write no personal data into it.
+    Each one is logged with the reason before it is changed, so the reason must not contain personal
+    data.
     """
     seen = 0
 
@@ -120,7 +131,7 @@ def change(
 
     visit = store.visit(queue, decide)
     if visit.discarded and reason:
-        # A warning is seen also where nobody has configured logging.
+        # Use the warning level, so that the line appears even if logging is not configured.
         logger.warning(
             "Discarded from the dead-letter queue %r: %s. Reason: %s",
             queue,
@@ -137,7 +148,7 @@ def change(
 
 
 def shortfall(queue: str, visit: Visit) -> str:
-    """The error text for a visit that was interrupted or could not requeue letters; otherwise empty."""
+    """Return an error message if the action was interrupted or a requeue failed, otherwise ""."""
     if visit.interruption:
         return (
             f"Processing the queue {queue!r} was interrupted: {visit.interruption}. No"
@@ -154,7 +165,10 @@ def shortfall(queue: str, visit: Visit) -> str:
 
 
 def read(letter: DeadLetter) -> Message:
-    """The event in a letter, also in one that calls a Celery task. Raises ``MalformedMessage``."""
+    """Return the event in a dead letter, including an event that was sent as a Celery task.
+
+    :raises MalformedMessage: If the dead letter does not contain a valid event.
+    """
     headers = letter.properties.headers
     if is_task_message(headers):
         return from_task_message(headers, letter.body, letter.topic)
@@ -162,14 +176,14 @@ def read(letter: DeadLetter) -> Message:
 
 
 def _masked(message: Message) -> str:
-    """The payload as indented JSON, its personal members masked."""
+    """Return the payload as indented JSON, with its personal fields masked."""
     __traceback_hide__ = True
     payload = masked_payload(message.topic, message.payload)
     return json.dumps(payload, indent=2, ensure_ascii=False)
 
 
 def content(letter: DeadLetter, show: Callable[[Message], str] = _masked) -> str:
-    """What ``show`` makes of the event in the letter; in place of what is no event, why not."""
+    """Return the dead letter's event formatted by ``show``, or why it cannot be shown."""
     __traceback_hide__ = True
     try:
         message = read(letter)

@@ -1,7 +1,8 @@
-"""The configuration of Debezium's connector, made of this project's database, routes and publisher.
+"""Generate the Debezium connector's configuration from the database, routes and publisher.
 
-Its outbox event router makes a message of each row: the payload is the body as it is stored, and each column a header.
-That is a CloudEvent in binary mode, as docs/reference/wire-format.md has it.
+Debezium's outbox event router turns each row into a message. The stored payload becomes the body,
+and the other columns become headers. The result is a CloudEvent in binary mode, as described in
+docs/reference/wire-format.md.
 """
 
 from __future__ import annotations
@@ -38,16 +39,20 @@ _UNROUTED = "outbox:"
 
 
 def connector_target() -> ConnectorTarget:
-    """The target of the routes that Debezium publishes.
+    """Return the broker destination of the routes that Debezium publishes.
 
-    Raises ``ImproperlyConfiguredOutbox`` where there is none, or Debezium cannot replace their publisher.
+    :raises ImproperlyConfiguredOutbox: If no route uses Debezium, or if Debezium does not support
+        the routes' publisher.
     """
     broker, routes = _broker_and_routes()
     return broker.connector_target(routes)
 
 
 def broker_findings() -> Sequence[Requirement]:
-    """Ask the broker for what the connector needs there. Raises ``ImproperlyConfiguredOutbox``."""
+    """Check whether the broker meets the connector's requirements, and return the results.
+
+    :raises ImproperlyConfiguredOutbox: If Debezium cannot publish the configured routes.
+    """
     if not outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
         text = "No route has 'published_by': 'debezium', so the broker is not checked."
         return [Requirement(text, is_verified=False)]
@@ -80,7 +85,7 @@ def _broker_and_routes() -> tuple[Broker, Routes]:
 
 
 def connect_json(log: Log, to: ConnectorTarget) -> str:
-    """The connector as Kafka Connect takes it, by POST to ``/connectors``."""
+    """Return the connector's configuration as JSON for Kafka Connect's ``POST /connectors``."""
     history: dict[str, str] = {}
     if "publication.name" not in log.connector:
         history = {
@@ -101,7 +106,7 @@ def connect_json(log: Log, to: ConnectorTarget) -> str:
 
 
 def server_properties(log: Log, to: ConnectorTarget) -> str:
-    """The ``application.properties`` of Debezium Server."""
+    """Return the contents of the ``application.properties`` file for Debezium Server."""
     source = {
         **log.connector,
         "database.password": "${DATABASE_PASSWORD}",

@@ -1,8 +1,8 @@
-"""Take over what waits in another outbox: each of its rows becomes an event.
+"""Import the unsent rows of another outbox table as events.
 
-A batch is one transaction: its rows are locked, their events written and the rows deleted. So none is lost or
-there twice, wherever it ends. Rows that somebody else has locked, as a relay that is sending them may, are
-passed over.
+For each batch, one transaction locks the rows, enqueues their events and deletes the rows. An
+interruption therefore neither loses nor duplicates a row. Rows that another process has locked,
+such as the old relay while it sends them, are skipped.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ _BATCH: Final = 500
 def import_rows(
     rows: QuerySet[Any], event_of: Callable[[Any], object], progress: Callable[[int], object]
 ) -> int:
-    """Enqueue the event that ``event_of`` makes of each row, and delete the row; returns how many.
+    """Enqueue an event for each row, delete the row, and return the number of imported rows.
 
-    In the queryset's order, or by primary key. ``progress`` is told the number after each batch. Raises
-    ``ImportStopped`` where a row cannot be taken over; the batches before it stay done.
+    :param rows: The rows to import. An unordered queryset is imported in primary key order.
+    :param event_of: A function that converts a row to an ``Event``.
+    :param progress: A function that is called after each batch with the total so far.
+    :raises ImportStopped: If a row cannot be imported. Earlier batches stay committed.
     """
     database = database_for(outbox_alias())
     alias = database.alias
@@ -50,7 +52,8 @@ def import_rows(
                 return done
             _enqueue(batch, event_of)
             for row in batch:
-                # One by one: for a list of keys MySQL scans a small table, and waits for the locks of others.
+                # Delete the rows one by one. Given a list of keys, MySQL scans a small table in
+                # full and waits for rows that other transactions have locked.
                 rows.model._base_manager.using(alias).filter(pk=row.pk).delete()
         done += len(batch)
         progress(done)

@@ -136,7 +136,11 @@ def _letters(text: str) -> str:
 def _is_stored_with_letters(
     text: str, tags: set[str], event_types: Sequence[EventType], using: str
 ) -> bool:
-    """Return whether a message with one of these tags has the text's letters too, like those of "DE 123"."""
+    """Return whether a message with one of these tags has a value with the same letters as
+    ``text``.
+
+    For example, the letters of "DE 123" are "DE".
+    """
     __traceback_hide__ = True
     by_key = {(each.topic, each.version): each for each in event_types}
     rows = OutboxMessage.objects.using(using).filter(_is_of(event_types), index_tag__in=tags)

@@ -1,8 +1,9 @@
-"""Delete what is settled and older than its retention, a little at a time.
+"""Delete settled messages and inbox rows whose retention period has ended.
 
-Never a pending message. One pruner at a time; rows that somebody holds are passed over, and each
-transaction is short, so neither relays nor producers nor consumers wait for it. What was deleted
-stays deleted when it is interrupted. Where there is an archive, messages go there first.
+Pending messages are never deleted. Only one process prunes a database at a time. It skips locked
+rows and uses short transactions, so it does not block relays, producers or consumers. An
+interruption does not undo completed deletions. If an archive is configured, messages are archived
+before they are deleted.
 """
 
 from __future__ import annotations
@@ -48,11 +49,13 @@ from django_outbox.tenants import current_tenant
 
 logger = logging.getLogger(__name__)
 
-#: Rows a transaction.
+#: The number of rows deleted per transaction.
 CHUNK = 1_000
-#: Bytes of payload and headers that an archive is given at a time; one message whatever its size.
+#: The maximum bytes of payloads and headers in an archive batch. A larger message is archived
+#: alone.
 ARCHIVE_BYTES = 32 * 1024 * 1024
-#: How long a month that is due may be held up by a few rows before the others are deleted one by one.
+#: If a few rows keep an expired partition from being dropped for this long, its other rows are
+#: deleted individually.
 _HELD_UP = timedelta(days=7)
 _STATUSES = {"published": Status.PUBLISHED, "discarded": Status.DISCARDED, "dead": Status.DEAD}
 _NONE = Q(pk__in=())
@@ -61,7 +64,7 @@ _INBOX = (ProcessedMessage, ExternalCall, StoredResponse, TaskRun)
 
 @dataclass(frozen=True, slots=True)
 class Pruned:
-    """How many rows were deleted, or with ``dry_run`` would have been."""
+    """The numbers of rows that were deleted, or that would be deleted in a dry run."""
 
     published: int = 0
     discarded: int = 0
@@ -73,16 +76,16 @@ class Pruned:
     relays: int = 0
     message_keys: int = 0
     partitions: int = 0
-    """Whole months of messages that were dropped, where the table is partitioned."""
+    """The number of monthly partitions that were dropped."""
     others_at_work: bool = False
-    """Another pruner was at work on one of the databases, which was left to it."""
+    """Whether a database was skipped because another process was already pruning it."""
     is_complete: bool = True
-    """False: time was up before everything due was deleted."""
+    """False if the time limit was reached before all expired rows were deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class _DueRows:
-    """Rows of one kind: those that are due, in the order of the index that finds them."""
+    """The expired rows of one kind, in the order of the index that finds them."""
 
     name: str
     due: QuerySet[Any]
@@ -90,11 +93,16 @@ class _DueRows:
 
 
 def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int = CHUNK) -> Pruned:
-    """Delete everything that is older than ``OUTBOX["RETENTION"]`` says; begins no chunk after
-    ``max_seconds``. Not to be called inside ``atomic()``: it commits chunk by chunk.
+    """Delete all rows that are older than ``OUTBOX["RETENTION"]`` allows.
 
-    Raises ``ArchiveFailed`` where the archive does not take a batch: what came before it is deleted, the
-    batch and what follows are not.
+    Do not call this function inside ``atomic()``, because it commits after each chunk.
+
+    :param max_seconds: Do not start another chunk after this many seconds.
+    :param dry_run: Count the rows without deleting them.
+    :param chunk: The number of rows to delete per transaction.
+    :returns: The numbers of deleted rows.
+    :raises ArchiveFailed: If the archive fails to store a batch. Earlier batches are already
+        deleted. The failed batch and later ones stay in the table.
     """
     ends = None if max_seconds is None else monotonic() + max_seconds
     archive = configured_archive()
@@ -114,7 +122,7 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
                 dropped = months.rows_of(names) if dry_run else _NONE
             for rows in _due_rows(alias, archive, is_partitioned=months is not None):
                 if dry_run:
-                    # What goes with its month is not deleted row by row.
+                    # Do not count rows that would be removed by dropping their partition.
                     is_message = rows.due.model is OutboxMessage
                     due = rows.due.exclude(dropped) if is_message else rows.due
                     counts[rows.name] += due.count()
@@ -167,9 +175,10 @@ def _is_migrated_to(alias: str) -> bool:
 
 
 def _aliases() -> list[str]:
-    """The databases to prune: those that are known to be written to, and all others with an inbox.
+    """Return the aliases to prune: those known to be in use, and any other with an inbox table.
 
-    A view, a task or a call may name any alias for its own, and this process need not have loaded it.
+    The others are included because a view, task or external call can use any alias, and this
+    process may not have imported that code.
     """
     known = {outbox_alias(), *map(alias_for, _INBOX), *map(inbox_alias, all_consumers())}
     if current_tenant() is not None:
@@ -208,9 +217,10 @@ def _months(alias: str) -> Partitions | None:
 
 
 def _drop_months(months: Partitions, is_archived: bool, *, dry_run: bool) -> list[str]:
-    """Create the next monthly partitions and drop the expired ones; returns the names of the dropped."""
+    """Create the upcoming monthly partitions, drop the expired ones and return their names."""
     retention = outbox_settings().retention
-    # What an archive has to see first is deleted row by row; then the month is empty.
+    # With an archive, rows are archived and deleted individually, and only empty partitions are
+    # dropped.
     kept = None if is_archived else {name: getattr(retention, name) for name in _STATUSES}
     names = months.droppable(kept)
     if dry_run:
@@ -229,8 +239,8 @@ def _due_rows(
             age: timedelta | None = getattr(retention, name)
             if age is None:
                 continue
-            # In the order of an index, whatever is due: sorting it anew for each chunk would take longer
-            # than all the rest. What was never published has no time, so there the id orders it.
+            # Use the order of an index, because sorting again for each chunk would take longer than
+            # deleting. Unpublished messages have no published_at, so they are ordered by id.
             order = ("published_at",) if status is Status.PUBLISHED else ("published_at", "id")
             settled = messages.filter(status=status).order_by(*order)
             if is_partitioned and status is Status.PUBLISHED:
@@ -255,13 +265,13 @@ def _due_rows(
 
 
 def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
-    # A message that was given up has no time of its own but the one when it was last due.
+    # Dead and discarded messages have no timestamp of their own, so their last due time is used.
     column = "published_at" if status is Status.PUBLISHED else "available_at"
     return {f"{column}__lt": DatabaseNow() - age}
 
 
 def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]) -> bool:
-    """Delete what is due, chunk by chunk. False: time was up before all of it was gone."""
+    """Delete the expired rows in chunks. Return False if the time limit was reached first."""
     while ends is None or monotonic() < ends:
         gone, may_find_more = _delete_chunk(rows, chunk)
         counts[rows.name] += gone
@@ -271,12 +281,12 @@ def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]
 
 
 def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
-    """Delete a chunk of what is due; returns how many rows are gone, and whether there may be more."""
+    """Delete one chunk of expired rows. Return their number and whether more may remain."""
     if rows.archive is None:
         gone = _delete_rows(rows.due[:chunk])
         return gone, gone == chunk
-    # No transaction is open while the archive works: it may be slow. What changes meanwhile is due no
-    # more, and stays.
+    # The archive may be slow, so no transaction is open while it runs. A row that changes in the
+    # meantime no longer matches the filter and is not deleted.
     sizes = list(rows.due.values_list("pk", "size")[:chunk])
     ids = next(parts_by_size(sizes, ARCHIVE_BYTES), [])
     archived = rows.archive.keep(rows.due.filter(pk__in=ids))
@@ -286,8 +296,8 @@ def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
 
 def _delete_rows(due: QuerySet[Any]) -> int:
     database = database_for(due.db)
-    # Ids first, locked in the order of the index that finds them: a DELETE with the condition itself
-    # would wait for whoever holds one of the rows, and two of them could wait for each other.
+    # First lock the rows in index order, then delete them by id. A DELETE with the condition itself
+    # would wait for locked rows, and two such statements could deadlock.
     skip_locked = database.connection.features.has_select_for_update_skip_locked
     locked = due.select_for_update(skip_locked=skip_locked).values_list("pk", flat=True)
 

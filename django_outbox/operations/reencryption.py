@@ -1,10 +1,11 @@
-"""Payloads as a source of sealed values, so that ``outbox_keys`` and ``outbox_reencrypt`` reach them.
+"""Let ``outbox_keys`` and ``outbox_reencrypt`` count and re-encrypt the fields in payloads.
 
-All stored messages and task results are counted. Only pending and dead messages are re-encrypted: a
-published or discarded one keeps its key until it is pruned. A leased row is left to the next pass.
+All stored messages and task results are counted, but only pending and dead messages are
+re-encrypted. A published or discarded message keeps its old key until it is pruned. A message that
+a relay has leased is skipped until the next pass.
 
-Sealed members are found wherever they stand and are opened where they were sealed. So a message is
-reached after its event type is gone too.
+Encrypted fields are found by scanning the payload, and each one is decrypted with the context in
+which it was encrypted. This works even if the message's event type has been removed.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from django_outbox.operations.index_tags import has_stale_tag
 from django_outbox.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
-#: Rows that are read at a time where all are looked at. Few: any of them may have a large payload.
+#: The number of rows read per query in a full scan. It is small because payloads can be large.
 _CHUNK = 200
 
 
@@ -54,14 +55,14 @@ class _Row:
     message_id: UUID
     topic: str
     schema_version: int
-    #: None where nothing in it is sealed or has to be.
+    #: None if the payload has no field that is encrypted or should be encrypted.
     payload: Any = field(repr=False)
     index_tag: str
     status: str
 
 
 class PayloadSource:
-    """The sealed members of outbox messages, and their index tags."""
+    """The encrypted fields and index tags of messages, for the key management commands."""
 
     name = "django_outbox.outboxmessage.payload"
     columns: Sequence[tuple[type[Model], str]] = (
@@ -77,7 +78,11 @@ class PayloadSource:
         return dict.fromkeys([*first, *databases_with(OutboxMessage), *databases_with(TaskRun)])
 
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
-        """Decrypt fields of the oldest pending or dead messages, and of others under these keys."""
+        """Try to decrypt sample fields, and yield each key id with whether decryption succeeded.
+
+        The sample starts with the oldest pending or dead messages, and continues until every key in
+        ``kids`` has been tried.
+        """
         __traceback_hide__ = True
         ring, tried = keyring(), Counter[str]()
         for position, row in enumerate(_rows(using, _PENDING_OR_DEAD)):
@@ -100,7 +105,7 @@ class PayloadSource:
                         yield kid, True
 
     def census(self, using: str) -> Census:
-        """Count by the keys that members and tags name. Opens nothing."""
+        """Count the encrypted fields and index tags that use each key, without decrypting them."""
         kids: Counter[str] = Counter()
         index_kids: Counter[str] = Counter()
         for row in _rows(using, Q()):
@@ -112,7 +117,7 @@ class PayloadSource:
         return Census(dict(kids), dict(index_kids), keyless)
 
     def remaining(self, task: Task) -> int:
-        """Count the messages that may still be sent and are not under the primary key, or have a stale tag."""
+        """Count the unsent messages that do not use the primary key, and those with a stale tag."""
         return sum(not _is_current(row, task) for row in _rows(task.using, _candidates(task)))
 
     def step(self, task: Task, after: Any) -> Step:
@@ -130,7 +135,7 @@ class PayloadSource:
     def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, int, list[UnchangedRow]]:
         verify_for_writing(keyring(), task.using)
         database = database_for(task.using)
-        # A relay's lease is left alone, and so is a row that somebody writes to right now.
+        # Skip rows that a relay has leased, and rows that another transaction has locked.
         locking = OutboxMessage.objects.using(task.using).filter(pk__in=pks, lease_token=None)
         if database.connection.features.has_select_for_update_skip_locked:
             locking = locking.select_for_update(skip_locked=True)
@@ -166,7 +171,7 @@ def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
         )
     ring, opened = keyring(), []
     for member in _own_members(message):
-        # One that was copied from another event stays sealed for that one.
+        # A field that was copied from another event stays bound to that event's context.
         place = member_place(member.value[WRAPPER]) or member.place(
             message.topic, message.message_id
         )
@@ -181,7 +186,7 @@ def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
 
 
 def _new_tag(message: OutboxMessage, task: Task) -> str:
-    """The tag under the primary index key. Takes the message with its members open."""
+    """Return the index tag computed with the primary index key. The payload must be decrypted."""
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and event_type.index_by:
         return tag_of(event_type, message.payload, task.using)
@@ -201,7 +206,7 @@ def _new_tag(message: OutboxMessage, task: Task) -> str:
 def _rows(using: str, which: Q) -> Iterator[_Row]:
     after = 0
     while True:
-        # In chunks by key: no server-side cursor, which PgBouncer would not keep.
+        # Page by primary key, because a server-side cursor does not work through PgBouncer.
         chunk = _batch(using, which, after, _CHUNK)
         yield from chunk
         if len(chunk) < _CHUNK:
@@ -213,7 +218,8 @@ def _batch(using: str, which: Q, after: int, limit: int) -> list[_Row]:
     if not after and not has_table(OutboxMessage, using):
         return []  # This database has only the task results.
     marked = {each.topic for each in all_event_types() if each.has_personal or each.index_by}
-    # Chosen in the column and not in the WHERE: each batch then is a piece of the primary key's index.
+    # The condition is in the SELECT list instead of the WHERE clause, so that each batch is a
+    # contiguous range of the primary key index.
     payload = Case(When(_may_be_sealed("payload") | Q(topic__in=marked), then=F("payload")))
     rows = (
         OutboxMessage.objects.using(using)
@@ -225,8 +231,8 @@ def _batch(using: str, which: Q, after: int, limit: int) -> list[_Row]:
 
 
 def _may_be_sealed(column: str) -> Q:
-    """Whether the text of a JSON column has the wrapper's name anywhere."""
-    # Without its "$": MongoDB would take the word for the name of a member.
+    """Return the condition that a JSON column's text contains the marker of an encrypted field."""
+    # Omit the leading "$", because MongoDB would interpret the word as a field name.
     return Q(Contains(Cast(column, TextField()), WRAPPER[1:]))
 
 
@@ -247,7 +253,7 @@ def _is_current(row: _Row, task: Task) -> bool:
 
 
 def _member_kids(row: _Row) -> Iterator[str]:
-    """The key that each sealed member names; empty for a damaged one, and for one that is in clear."""
+    """Yield the key id of each encrypted field, or "" if it is corrupt or in plaintext."""
     for member in _own_members(row):
         try:
             yield member_kid(member.value[WRAPPER])
@@ -257,14 +263,17 @@ def _member_kids(row: _Row) -> Iterator[str]:
 
 
 def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
-    """The sealed members, without those of another service's events that were passed on in this one."""
+    """Yield the encrypted fields, except those forwarded from another service's events."""
     for member in sealed_members(row.payload):
         if not is_foreign(member, row.topic, row.message_id):
             yield member
 
 
 def _result_kids(using: str) -> Iterator[str]:
-    """The key that each sealed result of a task names. Results go with their messages."""
+    """Yield the key id of each encrypted task result.
+
+    Results are not re-encrypted. They are pruned on the same schedule as published messages.
+    """
     if not has_table(TaskRun, using):
         return
     after = 0
@@ -280,7 +289,7 @@ def _tag_kid(row: _Row) -> str:
 
 
 def _unsealed(message: _Row | OutboxMessage) -> Iterator[Any]:
-    """The members that their schema marks as personal and that are in clear."""
+    """Yield the fields that the schema marks as personal but that are stored in plaintext."""
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and message.payload is not None:
         for member in event_type.sensitive_fields.members(message.payload, Mark.SENSITIVE):

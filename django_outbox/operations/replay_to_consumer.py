@@ -1,7 +1,7 @@
-"""Send published messages to one consumer alone: a new one, that was not there when they happened.
+"""Send published messages to a single consumer, typically one that was added later.
 
-The rows stay as they are. The messages go straight to the consumer's queue, with their message ids,
-confirmed by the broker, those of an aggregate one after the other.
+The outbox rows are not changed. The messages are sent directly to the consumer's queue with their
+original ids, and the broker confirms each one. Messages of the same aggregate are sent in order.
 """
 
 from __future__ import annotations
@@ -35,9 +35,12 @@ _COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 
 
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
-    """The destination of the consumer, or of the given queue; connections end with the block.
+    """Return a context manager for sending to the consumer's queue, or to ``queue`` if given.
 
-    Raises ``NoQueueOfConsumer`` where it is not clear, ``ImproperlyConfiguredOutbox`` where no broker is.
+    Its connections are closed when the ``with`` block ends.
+
+    :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
+    :raises ImproperlyConfiguredOutbox: If no broker is configured.
     """
     for alias, config in outbox_settings().publishers.items():
         tasks = config.options.get("TASKS")
@@ -54,13 +57,13 @@ def _calls(tasks: Mapping[str, str], name: str, topic: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """What a replay to one consumer did. No row was changed."""
+    """The numbers of messages that a replay to one consumer sent and skipped."""
 
     sent: int = 0
     not_taken: int = 0
-    """Of topics that the consumer does not take."""
+    """The number of messages skipped because the consumer does not handle their topic."""
     not_published: int = 0
-    """Pending, dead or discarded: those get there, or do not, in the ordinary way."""
+    """The number of messages skipped because they are pending, dead or discarded."""
 
 
 def replay_to_consumer(
@@ -71,12 +74,15 @@ def replay_to_consumer(
     chunk: int = CHUNK,
     progress: Progress | None = None,
 ) -> Sent:
-    """Send the published ones of these messages to the consumer ``name``.
+    """Send the published messages among ``messages`` to the consumer called ``name``.
 
-    Its queue is the one of ``OUTBOX["TOPOLOGY"]`` that has its name, or the only one that names it or
-    whose bindings cover its topics, or the one that is given; a task of Celery is reached by the publisher whose
-    ``TASKS`` name it. Raises ``NoQueueOfConsumer`` where that is not clear, and ``ReplayStopped`` at the
-    first message that is not confirmed. Other consumers of the same queue skip what they have processed.
+    If ``queue`` is not given, the queue is looked up in ``OUTBOX["TOPOLOGY"]``. It is the queue
+    with the consumer's name, or else the only queue that lists the consumer or whose bindings cover
+    its topics. If ``name`` is a Celery task, the publisher that lists it in ``TASKS`` sends the
+    messages. Other consumers of the same queue skip the messages that they have already processed.
+
+    :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
+    :raises ReplayStopped: At the first message that the broker does not confirm.
     """
     sent = seen = not_taken = 0
     most = outbox_settings().batch_bytes
@@ -85,7 +91,7 @@ def replay_to_consumer(
             rows = (
                 every_message().published().filter(kind__in=EVENT_KINDS, id__in=ids).order_by("id")
             )
-            # No more in memory at a time than a relay's claim takes.
+            # Load no more bytes at a time than a relay does in one claim.
             for part in parts_by_size(rows.values_list("id", "size"), most):
                 found = _messages(rows.filter(id__in=part))
                 taken = [message for message in found if destination.takes(message.topic)]
@@ -99,7 +105,7 @@ def replay_to_consumer(
 
 def _messages(rows: OutboxMessageQuerySet) -> list[Message]:
     source = outbox_settings().source
-    # The payload as text: it travels exactly as stored.
+    # Read the payload as text, so that it is sent exactly as it is stored.
     with_body = rows.annotate(body=Cast("payload", TextField()))
     return [
         Message(id=message_id, created_at=as_utc(created_at), source=source, **rest)
@@ -111,7 +117,7 @@ def _messages(rows: OutboxMessageQuerySet) -> list[Message]:
 
 
 def _send(destination: Destination, messages: list[Message], sent_before: int) -> None:
-    """Send them all, round by round. Raises ``ReplayStopped`` where one is not confirmed."""
+    """Send the messages in sub-batches, and raise ``ReplayStopped`` if one is not confirmed."""
     unsent = {message.id: message for message in messages}
     for batch in _rounds(messages):
         receipts = destination.publish(batch)
@@ -129,7 +135,7 @@ def _send(destination: Destination, messages: list[Message], sent_before: int) -
 
 
 def _rounds(messages: Sequence[Message]) -> list[list[Message]]:
-    """At most one message of an aggregate at a time; the next follows when that is confirmed."""
+    """Split the messages into sub-batches that contain at most one message of each aggregate."""
     rounds: list[list[Message]] = []
     earlier: Counter[tuple[str, str]] = Counter()
     for message in messages:
@@ -144,6 +150,6 @@ def _rounds(messages: Sequence[Message]) -> list[list[Message]]:
 
 
 def _just_before(messages: Iterable[Message]) -> datetime:
-    """A time before any of them was enqueued."""
+    """Return a timestamp shortly before the oldest of these messages was enqueued."""
     first = min(message.created_at for message in messages if message.created_at is not None)
     return first.replace(microsecond=0) - timedelta(seconds=1)

@@ -1,4 +1,4 @@
-"""``requeue`` for programs: docs/reference/api.md."""
+"""The public ``requeue()`` function, which is documented in docs/reference/api.md."""
 
 from __future__ import annotations
 
@@ -12,18 +12,29 @@ __all__ = ["requeue"]
 
 @dataclass(frozen=True, slots=True)
 class Requeued:
-    """What a requeue did. What it left alone is still as it was."""
+    """The numbers of messages that ``requeue()`` requeued and skipped."""
 
     requeued: int = 0
     in_flight: int = 0
-    """Under a live lease: a relay is publishing it."""
+    """The number of messages skipped because a relay is publishing them."""
     not_failed: int = 0
-    """Never tried, published or discarded."""
+    """The number of messages skipped because they were never attempted, published or discarded."""
 
 
 def requeue(
     messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None
 ) -> Requeued:
-    """Make those of these messages that have failed due now, as ``outbox_requeue`` does."""
+    """Make dead and retrying messages due immediately, as the ``outbox_requeue`` command does.
+
+    Dead messages become pending again, and their attempt count is reset. Retrying messages keep
+    their attempt count. All other messages are skipped.
+
+    :param messages: A queryset of ``OutboxMessage`` objects.
+    :param chunk: The number of messages to change per transaction.
+    :param progress: A function that is called after each chunk with the number of messages
+        inspected so far.
+    :returns: An object with three counts: ``requeued``, ``in_flight`` (skipped because a relay is
+        publishing them) and ``not_failed`` (skipped because they have not failed).
+    """
     done = changes.requeue(messages, chunk=chunk, progress=progress)
     return Requeued(done.changed, done.in_flight, done.others)

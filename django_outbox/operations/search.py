@@ -1,8 +1,8 @@
-"""Find messages by unindexed columns, however large the table is.
+"""Search a large outbox table by columns that have no index.
 
-Topics, errors and times of creation are in no index. A search by them is a series of capped queries: each
-query reads a bounded number of rows, along an index, and the next one goes on from the id where it ended.
-See docs/decisions/lists.md.
+The topic, error and creation time are not indexed. A search by these columns runs a series of
+queries. Each query reads a limited number of rows in index order, and the next query continues from
+the last id. See docs/decisions/lists.md.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
-#: Rows of the table that one statement looks through.
+#: The number of rows that one query scans.
 ROWS_PER_QUERY = 100_000
-#: Rows of an index up to which one query reads them all.
+#: An index range with at most this many rows is read in a single query.
 AT_ONCE = 300_000
-#: The precision, in rows, of the bisection for a time; and the margin around that time.
+#: The binary search for a timestamp stops at a range of NEAR rows. _AROUND is the safety margin
+#: that is added to the timestamp.
 NEAR = 1_000
 _AROUND = timedelta(hours=1)
-#: Characters of an error by which messages are told apart.
+#: The number of leading characters of an error that a search returns for each match.
 HEAD = 60
 
-#: All that a condition may name; payload and headers are not read.
+#: The columns that a search condition may use. The payload and headers are not read.
 _COLUMNS = tuple(
     column.attname
     for column in OutboxMessage._meta.concrete_fields
@@ -40,65 +41,69 @@ _COLUMNS = tuple(
 
 
 class Match(NamedTuple):
-    """A message that was found."""
+    """A summary of one message that a search found."""
 
     id: int
     status: str
     topic: str
     error: str
-    """The beginning of its last error."""
+    """The beginning of the message's last error."""
     is_in_flight: int
 
 
 class QueryResult(NamedTuple):
-    """What one statement has found, in the order of the ids."""
+    """The matches that one query found, ordered by id."""
 
     matches: list[Match]
     looked_to: int | None
-    """The id up to which the search has come; None: all was looked through."""
+    """The last id that was scanned, or None if this query left no rows to scan."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndexRows:
-    """The rows of one index among which messages are looked for."""
+    """A range of one index in which to search for messages."""
 
     rows: OutboxMessageQuerySet
-    """By conditions that the index knows, and no others: a planner that multiplies its guesses at these would
-    expect so few rows that it reads the table instead."""
+    """A queryset that is filtered only by indexed columns.
+
+    With additional conditions, the query planner would underestimate the number of rows and scan
+    the table instead of the index.
+    """
     order: tuple[str, ...] = ()
-    """The columns by which the index orders them, before their ids."""
+    """The columns that precede the id in the index's sort order."""
     is_by_id: bool = True
-    """Whether that is the order of their ids, so that they can be read by one capped query after another."""
+    """Whether the index returns the rows in id order, so that a search can page through it by id.
+    """
 
 
 class _CappedQuery(NamedTuple):
     """The rows that one query reads."""
 
     parts: Sequence[QuerySet[Any, Any]] = ()
-    """Rows of indexes; without any, those of the table within ``bounds``."""
+    """The index ranges to read. If this is empty, the table rows within ``bounds`` are read."""
     bounds: Q = Q()
     end: int | None = None
-    """The id of its last row, where others may come behind it."""
+    """The id of the last row that the query reads, or None if no rows follow it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """A search for messages. Nothing is read before it is iterated, and only one query's result is held."""
+    """A lazy search for messages, which holds only one query's result in memory at a time."""
 
     wanted: OutboxMessageQuerySet
     sources: Sequence[IndexRows] = ()
-    """Index ranges that together hold all wanted rows; empty: the whole table is searched."""
+    """Index ranges that together contain all wanted rows. If empty, the whole table is searched."""
     after: int = 0
-    """Only rows with a higher id."""
+    """Search only rows whose id is higher than this."""
     before: int | None = None
-    """Only rows with a lower id."""
+    """Search only rows whose id is lower than this."""
     on_progress: Callable[[int], object] | None = None
     """Called after each query with the number of rows searched so far."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
     ) -> Iterator[QueryResult]:
-        """The result of each query. Ends early at ``most`` messages, and begins no query after ``seconds``."""
+        """Yield each query's result, until there are ``most`` matches or time runs out."""
         until = None if seconds is None else monotonic() + seconds
         wanted = self.wanted.filter(_between(self.after, self.before))
         looked_through = 0
@@ -112,7 +117,8 @@ class Search:
             yield QueryResult(matches, query.end)
             most = None if most is None else most - len(matches)
             if query.end is None:
-                # Where a query of the table follows, it holds these once more.
+                # A table scan may follow and find these rows again, so remember them to avoid
+                # duplicates.
                 known.update(match.id for match in matches)
                 continue
             looked_through += ROWS_PER_QUERY
@@ -122,9 +128,10 @@ class Search:
                 return
 
     def id_chunks(self, size: int) -> Iterator[list[int]]:
-        """The ids of what is found, the oldest first, but nothing that was enqueued after the search began.
+        """Yield the ids of the matches in chunks, oldest first.
 
-        Each chunk is held against the conditions once more when its turn comes.
+        Messages that were enqueued after the search began are excluded. Each chunk is checked
+        against the conditions again just before it is yielded.
         """
         last = OutboxMessage.objects.using(self.wanted.db).aggregate(id=Max("id"))["id"] or 0
         before = last + 1 if self.before is None else min(last + 1, self.before)
@@ -136,7 +143,7 @@ class Search:
                     yield chunk
 
     def _queries(self, *, newest_first: bool) -> Iterator[_CappedQuery]:
-        # Neither bounds nor a direction: what an index holds of a kind is read from its beginning.
+        # Small index ranges are read in full from their start, without id bounds or a direction.
         alias = self.wanted.db
         if self.sources:
             parts = [source.rows.order_by(*source.order, "id") for source in self.sources]
@@ -146,7 +153,7 @@ class Search:
                 yield _CappedQuery(small)
             if len(small) == len(parts):
                 return
-        # Along the index where it goes by id, else along the primary key of the whole table.
+        # Scan the index if it is in id order. Otherwise, scan the whole table by primary key.
         is_along_index = len(self.sources) == 1 and self.sources[0].is_by_id
         source = (
             self.sources[0] if is_along_index else IndexRows(OutboxMessage.objects.using(alias))
@@ -162,7 +169,7 @@ class Search:
             elif end is None:
                 yield _CappedQuery(bounds=_between(after, before))
             else:
-                # With both ends given, the primary key leads to no other rows.
+                # Bound both ends of the range, so that the primary key scan reads no other rows.
                 last = Q(id__gte=end) if newest_first else Q(id__lte=end)
                 yield _CappedQuery(bounds=_between(after, before) & last, end=end)
             if end is None:
@@ -176,7 +183,7 @@ def _between(after: int, before: int | None) -> Q:
 
 
 def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet]) -> list[bool]:
-    """Whether each part has at most ``AT_ONCE`` rows."""
+    """Return, for each queryset, whether it has at most ``AT_ONCE`` rows."""
     behind = [ScalarQuery(rows.values("id")[AT_ONCE : AT_ONCE + 1]) for rows in parts]
     _now, *numbers = database_for(alias).scalars(behind)
     return [number == 0 for number in numbers]
@@ -185,7 +192,7 @@ def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet]) -> list[bool]
 def _read(
     query: _CappedQuery, wanted: OutboxMessageQuerySet, *, newest_first: bool, most: int | None
 ) -> list[Match]:
-    """The wanted rows of the query."""
+    """Run one query of a search and return the rows that match ``wanted``."""
     if not query.parts:
         in_flight = Case(When(lease_expires_at__gt=DatabaseNow(), then=1), default=0)
         columns = ("id", "status", "topic", Substr("last_error", 1, HEAD), in_flight)
@@ -201,9 +208,10 @@ def _read(
 def rows_of_time(
     alias: str, since: datetime | None, until: datetime | None
 ) -> tuple[int, int | None]:
-    """The range of ids of the messages enqueued in this period, to narrow a search that ran out of time.
+    """Return the approximate id range of the messages that were enqueued in this period.
 
-    Ids and times go up together, but for as long as a statement that writes many may take.
+    The range is used to narrow a search that timed out. Ids increase with the creation time, except
+    for deviations as long as the duration of a bulk insert.
     """
     low = 0 if since is None else _row_at(alias, as_utc(since - _AROUND))
     if until is None:
@@ -212,7 +220,7 @@ def rows_of_time(
 
 
 def _row_at(alias: str, moment: datetime) -> int:
-    """An id shortly before that of the first message enqueued then, found by halving the table."""
+    """Find, by binary search, an id shortly before the first message enqueued at ``moment``."""
     rows = OutboxMessage.objects.using(alias).order_by("id").values_list("id", "created_at")
     ends = rows.aggregate(low=Min("id"), high=Max("id"))
     low, high = (ends["low"] or 1) - 1, ends["high"] or 0

@@ -1,4 +1,4 @@
-"""Which messages? The filters that commands, the admin and the operations share."""
+"""The message filters that the management commands, the admin and the operations share."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from django_outbox.times import with_zone
 
 
 def every_message() -> OutboxMessageQuerySet:
-    """All messages, in the database that they are written to: no replica lags behind here."""
+    """Return all messages from the primary database, so that replica lag cannot hide changes."""
     return OutboxMessage.objects.using(outbox_alias())
 
 
@@ -37,38 +37,39 @@ class FoundMessages:
     """The selection that was searched."""
     matches: list[Match]
     looked_to: int | None
-    """The last row that was looked at, where others may come behind it; None: all were."""
+    """The id of the last row that was scanned, or None if the search scanned all rows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """Filters on messages. A filter that is not given narrows nothing."""
+    """A set of filters on messages. A filter that has its default value matches every message."""
 
     statuses: frozenset[Status] = frozenset()
-    """Empty: whatever the status."""
+    """The statuses to match. An empty set matches every status."""
     state: MessageState | None = None
-    """Finer than a status."""
+    """The state to match, such as retrying or blocked. A state is more specific than a status."""
     topics: tuple[str, ...] = ()
-    """Patterns, as in routes; one of them has to match."""
+    """Topic patterns in the same syntax as in routes. A message must match at least one."""
     error: str = ""
-    """Contained in ``last_error``, whatever its case."""
+    """Text that ``last_error`` must contain, ignoring case."""
     since: datetime | None = None
-    """Enqueued at that time or later."""
+    """Match messages that were enqueued at or after this time."""
     until: datetime | None = None
-    """Enqueued before that time."""
+    """Match messages that were enqueued before this time."""
     aggregate_type: str = ""
     aggregate_id: str = ""
     message_ids: tuple[UUID, ...] = ()
     correlation_id: str = ""
     index_tags: tuple[str, ...] = field(default=(), repr=False)
-    """Tags of a person's value, from ``index_tags.tags_to_search``; never the value itself."""
+    """The blind index tags of a personal value, from ``tags_to_search()``. Never the value itself.
+    """
     after: int = 0
-    """Only rows with a higher id: where a search that ended early goes on, the oldest first."""
+    """Match only rows with a higher id. This resumes an oldest-first search that stopped early."""
     before: int = 0
-    """Only rows with a lower id: likewise, the newest first."""
+    """Match only rows with a lower id. This resumes a newest-first search that stopped early."""
 
     def messages(self, among: OutboxMessageQuerySet | None = None) -> OutboxMessageQuerySet:
-        """The selected ones of these messages; by default of all."""
+        """Return the messages in ``among`` (by default, all messages) that match the filters."""
         found = (every_message() if among is None else among).filter(*self._conditions())
         if self.statuses:
             found = found.filter(status__in=self.statuses)
@@ -76,7 +77,7 @@ class Selection:
 
     @property
     def is_indexed(self) -> bool:
-        """Whether an index serves the whole selection, so that ``messages`` can be counted and paginated."""
+        """Return whether an index covers all filters, so that counting and paginating is cheap."""
         return not (
             self.topics
             or self.error
@@ -92,7 +93,10 @@ class Selection:
 
     @property
     def index_order(self) -> tuple[str, ...]:
-        """The ordering of the index that serves the selection: the newest first, except for pending messages."""
+        """Return the ordering of the index that this selection uses.
+
+        The newest messages come first, except in lists of pending messages.
+        """
         if self.state is None or self.index_tags:
             return ("-id",)
         columns = (*self.state.index_order, "id")
@@ -107,9 +111,10 @@ class Selection:
         is_tried: bool = False,
         on_progress: Callable[[int], object] | None = None,
     ) -> Search:
-        """A search for the selected messages that meet the conditions, whatever lies in the table.
+        """Return a ``Search`` for the messages that match both the filters and ``conditions``.
 
-        ``is_tried`` says that the conditions exclude pending messages that were never tried.
+        Set ``is_tried`` if the conditions exclude pending messages that were never attempted. The
+        search can then use a smaller index.
         """
         among = every_message() if among is None else among
         wanted = self.messages(among).filter(*conditions)
@@ -124,10 +129,10 @@ class Selection:
         seconds: float,
         newest_first: bool = False,
     ) -> FoundMessages:
-        """Search for up to ``most`` messages, beginning no query after ``seconds``.
+        """Search for up to ``most`` messages, and start no further query after ``seconds``.
 
-        Where time runs out before the first match and ``since`` or ``until`` is given, a second search covers
-        the rows of that period.
+        If the time runs out before the first match and ``since`` or ``until`` is set, a second
+        search scans only the rows of that period.
         """
 
         def run(selection: Selection) -> FoundMessages:
@@ -146,7 +151,10 @@ class Selection:
         return run(replace(self, after=after, before=before or 0))
 
     def selects(self, letter: DeadLetter) -> bool:
-        """Whether the filters choose the letter. It has topic, error, time (of giving up) and id."""
+        """Return whether a dead letter matches the topic, error, message id and time filters.
+
+        The time filters apply to the time when the message was dead-lettered.
+        """
         given_up_at = letter.given_up_at
         return (
             (not self.topics or any(matches(each, letter.topic) for each in self.topics))
@@ -157,7 +165,9 @@ class Selection:
         )
 
     def parts(self) -> Iterator[tuple[str, str, str]]:
-        """Each filter that is given: its name, label and value. A person's value is left out."""
+        """Yield the name, label and value of each active filter, without the searched personal
+        value.
+        """
         if self.state is not None:
             yield "state", _("state"), str(self.state.label)
         if self.statuses:
@@ -187,7 +197,7 @@ class Selection:
             yield "before", _("older than"), _("message no. %d") % self.before
 
     def describe(self) -> str:
-        """The filters as one line of text."""
+        """Return a description of the filters as one line of text."""
         named = {"state", "statuses"}  # their values say what they are
         parts = [
             value if name in named else f"{label} {value}" for name, label, value in self.parts()
@@ -195,7 +205,7 @@ class Selection:
         return ", ".join(parts) or _("all messages")
 
     def _conditions(self) -> Iterator[Q]:
-        """Raises ``ValueError`` for what is no topic pattern."""
+        """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
         if self.topics:
             yield reduce(or_, (Q(topic__regex=pattern_regex(pattern)) for pattern in self.topics))
         if self.error:
@@ -214,7 +224,7 @@ class Selection:
                 yield Q(**{name: value})
 
     def _sources(self, messages: OutboxMessageQuerySet, *, is_tried: bool) -> list[IndexRows]:
-        """The rows of indexes that hold all selected messages; none where only the whole table does."""
+        """Return index ranges that contain all selected messages, or [] for a table scan."""
         if self.message_ids:
             rows = messages.filter(message_id__in=self.message_ids)
             return [IndexRows(rows, ("message_id",), is_by_id=False)]

@@ -1,4 +1,4 @@
-"""The state of a message, which others of its aggregate block it, and what its error means."""
+"""Determine a message's state, find the messages that block it, and explain its last error."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet
 
 
 class MessageState(TextChoices):
-    """Derived from status, due time, attempts, lease and order; the glossary has the words."""
+    """The state of a message as it is shown to operators.
+
+    It is derived from the status, due time, attempt count, lease and position in the aggregate. See
+    docs/glossary.md for the terms.
+    """
 
     READY = "ready", pgettext_lazy("message", "ready")
     SCHEDULED = "scheduled", pgettext_lazy("message", "scheduled")
@@ -31,26 +35,26 @@ class MessageState(TextChoices):
 
     @property
     def status(self) -> Status:
-        """The value of the ``status`` column in this state."""
+        """Return the value that the ``status`` column has in this state."""
         return Status(self.value) if self in _SETTLED else Status.PENDING
 
     @property
     def meaning(self) -> str:
-        """One sentence for people."""
+        """Return a short explanation of this state for the admin and ``outbox_stats``."""
         return str(_MEANINGS[self])
 
     @property
     def index_order(self) -> tuple[str, ...]:
-        """The columns by which an index orders the messages of this state, before their ids."""
+        """Return the columns that precede the id in the index that is used for this state."""
         if self in _SETTLED:
             return ("published_at",)
-        # Tried messages are few, and mostly due after the other pending ones: the index of due times would pass
-        # all of the others first.
+        # Attempted messages are few and are usually due later than the other pending messages. The
+        # index on the due time would have to scan all the others first.
         is_tried = self in (MessageState.RETRYING, MessageState.IN_FLIGHT)
         return ("aggregate_type", "aggregate_id") if is_tried else ("available_at",)
 
     def messages(self, messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-        """Those of the messages that are in this state."""
+        """Filter ``messages`` to those that are in this state."""
         found = cast("OutboxMessageQuerySet", getattr(messages, self.value)())
         # ``published_at IS NULL`` is redundant, but lets the index return the rows in id order.
         is_set_aside = self in (MessageState.DEAD, MessageState.DISCARDED)
@@ -73,13 +77,13 @@ _MEANINGS: dict[MessageState, Promise] = {
 
 
 def with_state(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-    """Annotate what ``state_of`` needs: the database's time, and whether ordering blocks the message."""
+    """Annotate messages for ``state_of()`` with ``clock`` and ``is_blocked``."""
     blocked = Case(When(IsBlocked(), then=True), default=False, output_field=BooleanField())
     return messages.annotate(clock=DatabaseNow(), is_blocked=blocked)
 
 
 def state_of(message: OutboxMessage) -> MessageState:
-    """The state of one message, read by ``with_state``."""
+    """Return the state of a message that was loaded through ``with_state()``."""
     if message.status != Status.PENDING:
         return MessageState(message.status)
     clock = message.clock  # type: ignore[attr-defined]  # annotated
@@ -94,26 +98,27 @@ def state_of(message: OutboxMessage) -> MessageState:
     return MessageState.SCHEDULED if message.available_at > clock else MessageState.READY
 
 
-# The queue of an aggregate: its messages go out one after the other.
+# Ordering within an aggregate, whose messages are published one after another.
 
-#: Pending messages, those due soonest, among which an aggregate's are counted.
+#: When an aggregate's pending messages are counted, only this many pending rows are inspected,
+#: starting with the earliest due time.
 COUNTED_AMONG = 100_000
 
 
 @dataclass(frozen=True, slots=True)
 class Successors:
-    """How many pending messages of an aggregate come after one."""
+    """The number of pending messages that follow a given message in its aggregate."""
 
     number: int
     is_capped: bool
-    """More messages are pending than were looked through: at least so many."""
+    """Whether only some pending messages were inspected, so that ``number`` is a lower bound."""
 
 
 def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Successors | None:
-    """The later pending messages of the same aggregate; None where the message has none."""
+    """Count the aggregate's later pending messages. Return None for an unordered message."""
     if not message.aggregate_id:
         return None
-    # An index holds all pending messages by their due time, but no index holds them by aggregate.
+    # Pending messages are indexed by their due time, but not by their aggregate.
     first = messages.pending().order_by("available_at", "id")[: COUNTED_AMONG + 1]
     later = Q(
         aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id, id__gt=message.pk
@@ -123,7 +128,7 @@ def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> S
 
 
 def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> OutboxMessage | None:
-    """The first message of the aggregate that blocks this one; None: none does."""
+    """Return the first message of the same aggregate that blocks this message, or None."""
     if not message.aggregate_id or message.status != Status.PENDING:
         return None
     others = messages.filter(
@@ -132,18 +137,20 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
     blocking_topics = outbox_settings().routes.topics_blocked_by_dead()
     dead = None
     if not blocking_topics.is_nothing:
-        # Through the index of settled messages by aggregate.
+        # This query uses the index of settled messages by aggregate.
         found = others.dead().exclude(aggregate_id="").order_by("aggregate_id", "id")
         dead = next((each for each in found.iterator(100) if each.topic in blocking_topics), None)
-    # In the order of the index of tried ones: for the id alone MySQL walks along the primary key.
+    # Use the order of the index of attempted messages. Ordered by id alone, MySQL scans the primary
+    # key.
     tried = (
         others.pending().filter(attempts__gt=0).order_by(*MessageState.RETRYING.index_order, "id")
     )
     if message.attempts:
-        # One that was tried itself waits for earlier ones only, as the claim has it.
+        # As in the claim query, a message that was already attempted waits only for earlier
+        # messages.
         tried = tried.filter(id__lt=message.pk)
     if dead is None:
-        # As the claim has it: an unroutable message stands in the order of its topic alone.
+        # As in the claim query, an unroutable message blocks only messages with the same topic.
         of_topic = Q(unroutable_since__isnull=False, topic=message.topic)
         of_aggregate = Q(unroutable_since__isnull=True)
         if not message.attempts:
@@ -154,7 +161,7 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
 
 
 def blocking_the_oldest(messages: OutboxMessageQuerySet) -> OutboxMessage | None:
-    """The failed message that blocks the one that has been due for longest; None: none does."""
+    """Return the failed message that blocks the oldest due message, or None if there is none."""
     known = with_state(messages.defer("payload", "headers"))
     oldest = known.due().order_by("available_at", "id").first()
     if oldest is None or state_of(oldest) is not MessageState.BLOCKED:
@@ -163,10 +170,10 @@ def blocking_the_oldest(messages: OutboxMessageQuerySet) -> OutboxMessage | None
     return None if first is None or state_of(first) is MessageState.IN_FLIGHT else first
 
 
-# What an error of a relay means to the person on call, and what can be done about it.
+# Explanations of relay errors for operators, each with a suggested fix.
 
-# By the words that publishers and the relay write into ``last_error``. A test holds each against the
-# code that writes it.
+# The patterns match the text that publishers and the relay write to ``last_error``. A test checks
+# that each pattern still occurs in the code that writes it.
 EXPLANATIONS: tuple[tuple[str, Promise], ...] = (
     (
         r"no queue is bound",
@@ -253,9 +260,9 @@ EXPLANATIONS: tuple[tuple[str, Promise], ...] = (
 
 
 def explain(error: str) -> str:
-    """One or two sentences for a ``last_error``; empty where there is nothing to add.
+    """Return an explanation and a suggested fix for a ``last_error``, or "" if it is not known.
 
-    For messages that can be requeued: those that are dead or wait for their next try.
+    The advice applies only to messages that can be requeued, that is, dead and retrying messages.
     """
     for pattern, words in EXPLANATIONS:
         if re.search(pattern, error):

@@ -1,6 +1,8 @@
-"""How the outbox is doing, for people, probes and metrics: few statements, however large the table is.
+"""Collect the outbox statistics for the dashboard, commands, health checks and metrics.
 
-Groups of up to ``COUNTED`` rows are counted; of larger ones the database's estimate is given, and flagged as one.
+The number of queries is small and does not depend on the size of the table. Up to ``COUNTED`` rows
+per state are counted exactly. Above that, the database's estimate is used and is flagged as an
+estimate.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from django_outbox.routing import Kind
 
 # How many messages are in which state.
 
-#: Rows of one state that are counted; each takes about a microsecond, from an index.
+#: The maximum number of rows that are counted per state. Counting one takes about a microsecond.
 COUNTED = 10_000
 
 _Query: TypeAlias = QuerySet[Any, Any]
@@ -40,15 +42,15 @@ _Query: TypeAlias = QuerySet[Any, Any]
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many rows there are of a kind. As text, for people: ``10,000+`` where no further is counted."""
+    """A number of rows. If counting stopped at the limit, it is displayed as ``10,000+``."""
 
     number: int
     is_estimate: bool = False
-    """There are more than are counted: the number is the database's estimate, or just the least."""
+    """Whether counting stopped at the limit, so that ``number`` is an estimate or a lower bound."""
 
     @property
     def counted(self) -> int:
-        """How many there are at least."""
+        """Return the number of rows that were actually counted, which is a lower bound."""
         return min(self.number, COUNTED) if self.is_estimate else self.number
 
     def __str__(self) -> str:
@@ -58,9 +60,9 @@ class Count:
 def count_messages(
     messages: OutboxMessageQuerySet,
 ) -> tuple[datetime, datetime | None, dict[str, Count]]:
-    """The database's time, the due time of the oldest due message, and the counts by state."""
-    # Each in the order of the index that serves it: a LIMIT without an order could begin at the end of
-    # the table where there are none.
+    """Return the database's time, the oldest due time and the message counts by state."""
+    # Order each query by its index. With a LIMIT but no ordering, the database might start scanning
+    # in a part of the table that has no matching rows.
     states: dict[str, _Query] = {
         state.value: state.messages(messages).order_by(*state.index_order)
         for state in MessageState
@@ -82,8 +84,9 @@ def count_messages(
         ]
     )
     counts = dict(zip(states, map(Count, others), strict=True))
-    # Nearly all that are pending and due were never tried, and most others were. A planner does not know
-    # that: of a backlog beside many published rows it would expect a small part.
+    # Almost all due pending messages were never attempted, but the query planner does not know that
+    # and would underestimate a backlog. So estimate the due messages without the attempts
+    # condition.
     due = messages.pending().filter(available_at__lte=DatabaseNow())
     states["ready"] = due.relayed() if other_kind else due
     counts |= _estimates({name: states[name] for name, c in counts.items() if c.number > COUNTED})
@@ -104,12 +107,12 @@ def _estimates(states: Mapping[str, _Query]) -> dict[str, Count]:
     }
 
 
-# Failures: dead and retrying messages grouped by the head of their last error, and topic.
+# Failures: dead and retrying messages, grouped by topic and by the start of their last error.
 
-#: Groups that are listed, and characters of an error that tell them apart.
+#: GROUPS is the maximum number of groups. Errors are grouped by their first HEAD characters.
 GROUPS = 20
 HEAD = 100
-#: Messages of a status that are looked at. Of more than these, groups are flagged as estimates.
+#: The maximum number of messages inspected per state. Above it, counts are flagged as estimates.
 GROUPED = 100_000
 
 
@@ -118,19 +121,19 @@ class FailureGroup:
     """Messages of one topic that failed in the same way."""
 
     error: str
-    """The beginning of the last error; empty for those whose relay never came back to say."""
+    """The beginning of the last error. It is empty if the relay never recorded an outcome."""
     topic: str
     state: MessageState
-    """Dead or retrying."""
+    """The state of these messages, which is either dead or retrying."""
     count: int
     oldest: datetime
-    """When the oldest of them was enqueued."""
+    """The time when the oldest message of the group was enqueued."""
     is_estimate: bool = False
-    """There are more failing messages than are looked at: at least so many."""
+    """Whether only some failed messages were inspected, so that ``count`` is a lower bound."""
 
 
 def failure_groups(messages: OutboxMessageQuerySet) -> tuple[FailureGroup, ...]:
-    """The largest groups, at most ``GROUPS`` of them."""
+    """Return the largest groups of failed messages, at most ``GROUPS`` of them."""
     groups = [*_groups(messages, MessageState.DEAD), *_groups(messages, MessageState.RETRYING)]
     groups.sort(key=lambda group: -group.count)
     return tuple(groups[:GROUPS])
@@ -151,7 +154,7 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
     )
     merged: dict[tuple[str, str], FailureGroup] = {}
     for (head, topic), count, oldest, looked_at in groups:
-        # Only the first line is the error; reasons that people gave follow below it.
+        # Only the first line is the error. Further lines contain reasons that operators entered.
         error = head.partition("\n")[0].strip()
         since = as_moment(oldest, connection)
         if known := merged.get((error, topic)):
@@ -162,16 +165,16 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
 
 # Throughput and latency, from the last published messages.
 
-#: Published messages whose latency is looked at, the last ones first.
+#: The number of most recently published messages that are used to compute the latency.
 SAMPLE = 1_000
-#: Published messages that are counted for the rate where the sample does not tell it.
+#: The maximum number of messages counted for the rate if the sample covers less than a minute.
 MOST_PUBLISHED = 100_000
 _MINUTE = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """How long messages took until the broker had them: from enqueue, or from when they were due."""
+    """The time from when messages were enqueued or became due until the broker confirmed them."""
 
     median: timedelta
     p99: timedelta
@@ -180,9 +183,10 @@ class Latency:
 def throughput(
     messages: OutboxMessageQuerySet, now: datetime
 ) -> tuple[float | None, Latency | None]:
-    """Messages published in a minute, and the latency of the last ones; None where unknown.
+    """Return the number of messages published per minute and the latency of recent messages.
 
-    Where published rows are deleted at settle (``"published": 0``), both are unknown.
+    A value is None if it is unknown. Both are unknown if messages are deleted as soon as they are
+    published (``"published": 0`` in ``RETENTION``).
     """
     connection = connections[messages.db]
     rows = messages.published().order_by("-published_at")
@@ -209,12 +213,12 @@ def _wait(
     last_error: str,
     kind: str,
 ) -> timedelta | None:
-    """How long one message took; None where it waited for people, who have requeued it, or for Debezium."""
+    """Return the latency of one message, or None if it was requeued or published by Debezium."""
     if kind == Kind.DEBEZIUM:
         return None
     if attempts > 1:  # after a failure its due time is another one
         return published_at - created_at
-    # One that was scheduled, or replayed, has not waited before it was due.
+    # For a scheduled or replayed message, the time before it was due does not count as latency.
     return None if last_error else published_at - available_at
 
 
@@ -223,7 +227,7 @@ def _per_minute(
 ) -> float:
     if len(sampled) < SAMPLE or sampled[-1] <= now - _MINUTE:
         return sum(now - _MINUTE < moment <= now for moment in sampled)
-    # The last minute has more than the sample.
+    # More messages were published in the last minute than the sample contains.
     connection = connections[latest_first.db]
     since, until = as_parameter(now - _MINUTE, connection), as_parameter(now, connection)
     recent = latest_first.filter(published_at__gt=since, published_at__lte=until)[:MOST_PUBLISHED]
@@ -231,12 +235,12 @@ def _per_minute(
     number: int = found["number"]
     if number < MOST_PUBLISHED:
         return number
-    # And more than are counted: over the time that these span.
+    # The count reached its limit, so extrapolate from the period that the counted messages cover.
     span = max(now - as_moment(found["since"], connection), timedelta(milliseconds=1))
     return number * (_MINUTE / span)
 
 
-# How many messages were published in each of the last minutes, for a glance at the trend.
+# The number of messages published in each recent minute, for the dashboard's chart.
 
 #: The minutes that the chart shows, the present one included.
 MINUTES = 30
@@ -244,17 +248,19 @@ MINUTES = 30
 
 @dataclass(frozen=True, slots=True)
 class Minute:
-    """One minute of the database's clock."""
+    """The number of messages that were published in one minute, by the database's clock."""
 
     begins: datetime
     published: int
 
 
 def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple[Minute, ...]:
-    """The last ``MINUTES``, the oldest first; fewer where there are more messages than are counted.
+    """Return the number of messages published in each of the last ``MINUTES`` minutes, oldest
+    first.
 
-    Each minute is counted in full, but for the present one, which is not over. Rows that were deleted,
-    at settle or by pruning, are missing.
+    Fewer minutes are returned if they contain more than ``MOST_PUBLISHED`` messages. Every count is
+    complete, except for the current minute. Messages that have already been deleted are not
+    counted.
     """
     present = now.replace(second=0, microsecond=0)
     first = present - timedelta(minutes=MINUTES - 1)
@@ -271,7 +277,7 @@ def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple
     )
     found = {as_moment(group.oldest, connection): group.number for group in groups}
     if sum(found.values()) >= MOST_PUBLISHED:
-        # The oldest minute was not counted to its end.
+        # The limit was reached, so the count for the oldest minute is incomplete.
         first = min(found) + _MINUTE
     minutes = max((present - first) // _MINUTE, 0) + 1
     begins = (present - timedelta(minutes=ago) for ago in reversed(range(minutes)))
@@ -280,7 +286,7 @@ def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple
 
 # The statistics as a whole.
 
-#: Relays that are listed, the last seen first; pruning forgets them after a day.
+#: The maximum number of relays listed, most recently seen first. Pruning deletes them after a day.
 _RELAYS = 1_000
 #: How long a relay that vanished is reported as missing.
 MISSED = timedelta(hours=1)
@@ -288,72 +294,85 @@ MISSED = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class RelaySeen:
-    """One relay, as it last described itself."""
+    """The status that one relay process last reported."""
 
     name: str
-    """host:pid, as in the column ``leased_by``."""
+    """The relay's ``host:pid``, as stored in the ``leased_by`` column."""
     started_at: datetime
     seen_at: datetime
     is_alive: bool
-    """Seen within the last minute, and not stopped."""
+    """Whether the relay was seen within the last minute and has not stopped."""
     has_stopped: bool = False
-    """It has said that it stops. One that is neither alive nor stopped was killed, or its machine is gone."""
+    """Whether the relay shut down cleanly.
+
+    If a relay is neither alive nor stopped, it was killed or its host is down.
+    """
     open_breakers: Mapping[str, str] = field(default_factory=dict)
-    """Publishers whose broker takes no messages, with the reason."""
+    """The publishers whose circuit breaker is open, each mapped to the reason."""
     open_since: Mapping[str, datetime] = field(default_factory=dict)
-    """When each of these breakers opened, by the relay's own clock."""
+    """The time when each open circuit breaker opened, by the relay's clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenCalls:
-    """Calls to other systems (``once_outside``) that were begun, and whose outcome nobody knows."""
+    """A summary of the ``once_outside`` calls that were started but whose outcome is unknown."""
 
     count: Count
     oldest: timedelta | None
-    """The time since the oldest unresolved call was last updated; None: there is none."""
+    """The time since the oldest unresolved call was last updated, or None if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """The state of one outbox at one time, by the database's clock."""
+    """A snapshot of the statistics of one outbox. Times are by the database's clock."""
 
     taken_at: datetime
     counts: Mapping[str, Count]
-    """By state: ``ready``, ``scheduled``, ``retrying``, ``in_flight``, ``other_kind``, ``dead``,
-    ``published`` and ``discarded``, each message once; and ``blocked``, which are among the first three."""
+    """The number of messages in each state.
+
+    Each message is counted in one of ``ready``, ``scheduled``, ``retrying``, ``in_flight``,
+    ``other_kind``, ``dead``, ``published`` and ``discarded``. Messages counted as ``blocked`` are
+    also counted as ready, scheduled or retrying.
+    """
     oldest_due: timedelta | None
-    """How long the message that has been due for longest has been so; None: nothing is due."""
+    """How long the oldest due message has been due, or None if no message is due."""
     published_per_minute: float | None
-    """Over the last minute; None where published rows are deleted at settle."""
+    """The rate over the last minute, or None if messages are deleted as soon as they are published.
+    """
     latency: Latency | None
-    """Of the last published messages; None where there are none."""
+    """The latency of recently published messages, or None if there are none."""
     failures: tuple[FailureGroup, ...]
-    """Dead and retrying messages by what is wrong, the largest groups first."""
+    """The dead and retrying messages, grouped by topic and error, with the largest group first."""
     relays: tuple[RelaySeen, ...]
-    """The relays of the last day, the last seen first."""
+    """The relays that were seen within the last day, with the most recently seen first."""
     calls: OpenCalls
     """The unresolved calls of this project's consumers."""
     dead_letters: Mapping[str, int | None] = field(default_factory=dict)
-    """What this project's consumers gave up, by the queue that holds it; None where the broker does not say.
-    Only ``with_dead_letters`` asks."""
+    """The number of dead letters in each queue, or None for a queue if the broker reports no count.
+
+    This mapping is empty until ``with_dead_letters()`` is called.
+    """
 
     def with_dead_letters(self) -> Stats:
-        """These statistics with the broker's counts of dead letters. An unreachable broker costs two seconds."""
+        """Return a copy of these statistics that includes the dead-letter counts from the broker.
+
+        If the broker is unreachable, the call takes two seconds.
+        """
         return replace(self, dead_letters=count_dead_letters())
 
     @property
     def has_more_failures(self) -> bool:
-        """Whether there may be kinds of failure beside the ones that are listed."""
+        """Return whether there may be more groups of failures than ``failures`` lists."""
         return len(self.failures) == GROUPS
 
     @property
     def relays_alive(self) -> tuple[RelaySeen, ...]:
-        """Relays that were seen within the last minute, and have not stopped."""
+        """Return the relays that were seen within the last minute and have not stopped."""
         return tuple(relay for relay in self.relays if relay.is_alive)
 
     @property
     def relays_missing(self) -> tuple[RelaySeen, ...]:
-        """Relays that vanished within the last hour, and in whose place none has started since."""
+        """Return the relays that disappeared within the last hour and have not been replaced."""
         started = sorted(relay.started_at for relay in self.relays)
         missing = []
         for relay in sorted(self.relays, key=lambda relay: relay.seen_at):
@@ -368,12 +387,15 @@ class Stats:
 
     @property
     def broker_down(self) -> tuple[str, ...]:
-        """The publishers that some living relay finds down, by alias."""
+        """Return the aliases of the publishers whose broker a running relay reports as down."""
         aliases = {alias for relay in self.relays_alive for alias in relay.open_breakers}
         return tuple(sorted(aliases))
 
     def as_json(self) -> dict[str, Any]:
-        """The statistics as JSON-like Python. The keys are stable: docs/reference/commands.md lists them."""
+        """Return the statistics as a JSON-serialisable dictionary.
+
+        The keys are stable and are listed in docs/reference/commands.md.
+        """
         return {
             "taken_at": self.taken_at.isoformat(),
             "counts": {
@@ -420,9 +442,11 @@ class Stats:
 
 
 def collect_stats(*, database: str | None = None, with_calls: bool = True) -> Stats:
-    """The statistics of the outbox in this database, by default the one that is written to.
+    """Collect and return the statistics of the outbox.
 
-    Unresolved calls may be in other databases: with ``with_calls=False`` none is counted.
+    :param database: The database alias. The default is the database that the outbox writes to.
+    :param with_calls: Whether to count unresolved external calls, which may require queries to
+        other databases.
     """
     alias = database or outbox_alias()
     messages = OutboxMessage.objects.using(alias)
@@ -441,7 +465,7 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
 
 
 def _open_calls(now: datetime) -> OpenCalls:
-    """The unresolved calls of every database that this project's consumers are known to write to."""
+    """Count the unresolved calls in every database that this project's consumers use."""
     number, oldest = 0, None
     for calls in unresolved_calls():
         _now, its_number, updated_at = database_for(calls.db).scalars(

@@ -1,7 +1,9 @@
-"""Where each topic goes: event types, routes, bindings, queues and consumers held against each other.
+"""Compare event types, routes, bindings, queues and consumers to find topics that are not
+delivered.
 
-A dead end need not be a mistake: other services have queues and send events too. It is reported
-because otherwise it shows only when a message goes missing.
+A finding, called a dead end, is not always a mistake, because other services also own queues and
+send events. It is reported because a real mistake would otherwise be noticed only when a message
+goes missing.
 """
 
 from __future__ import annotations
@@ -20,25 +22,25 @@ from django_outbox.routing import covers, matches, overlap
 
 
 class Gap(Enum):
-    """What is missing on a topic's way."""
+    """The part of the configuration that is missing between a topic's producer and its consumer."""
 
     ROUTE = auto()
     """An event type's topic has no route."""
     QUEUE = auto()
-    """It has a route, and no queue is bound for it."""
+    """A topic has a route, but no queue is bound to it."""
     CONSUMER = auto()
-    """A queue brings messages, and no consumer takes any of them."""
+    """A queue receives messages, but no consumer handles any of them."""
     CONSUMER_OF_TOPIC = auto()
-    """A queue that is consumed brings a topic, too, that no consumer takes."""
+    """A queue has consumers, but it also receives a topic that none of them handles."""
     QUEUE_OF_CONSUMER = auto()
-    """A consumer takes a topic for which no queue that it reads is bound."""
+    """A consumer handles a topic, but none of its queues is bound to that topic."""
     EVENT_TYPE = auto()
-    """A consumer takes a topic that is no event type of this project."""
+    """A consumer handles a topic that matches no event type of this project."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadEnd:
-    """One place where a topic's way ends before a consumer, or begins nowhere."""
+    """A finding that a topic does not reach a consumer, or that a consumed topic has no source."""
 
     gap: Gap
     text: str
@@ -46,7 +48,11 @@ class DeadEnd:
 
 
 def all_bindings(*, ask_brokers: bool = False) -> list[Bindings]:
-    """The bindings of each broker: as the settings ask for them, or as it has them, of every service."""
+    """Return each broker's bindings as the settings declare them.
+
+    With ``ask_brokers``, return the bindings that exist on the brokers, including those of other
+    services.
+    """
     routes = outbox_settings().routes
     published = {
         each.topic: route.publisher
@@ -95,7 +101,7 @@ def _of_queue(
         if any(binding_matches(bound, topic) for bound in queue.patterns)
         and not any(matches(pattern, topic) for pattern in taken)
     ]
-    # Of what other services send, only the patterns are known.
+    # For events from other services, only the binding patterns are known, not the topics.
     unwanted += [
         f"other topics matching {bound!r}"
         for bound in queue.patterns

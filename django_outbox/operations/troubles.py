@@ -1,7 +1,7 @@
-"""What is wrong with the outbox? Every condition and threshold, evaluated on its statistics.
+"""Detect problems by comparing the outbox statistics with their thresholds.
 
-The dashboard, the health view, ``check --deploy`` and ``outbox_stats --max-age`` each choose the troubles that
-they report, and word them for their readers.
+The dashboard, the health view, ``check --deploy`` and ``outbox_stats --max-age`` all use these
+conditions. Each of them chooses which problems to report and how to word them.
 """
 
 from __future__ import annotations
@@ -20,30 +20,37 @@ class Trouble(StrEnum):
     TOO_OLD = auto()
     """A message has been due for longer than the limit."""
     NO_RELAY = auto()
-    """No relay is alive, though a route or a ready message needs one."""
+    """No relay is running, although a route or a ready message needs one."""
     NO_RECENT_RELAY = auto()
-    """No relay was seen within the limit, not even one that has stopped since, as those of Celery beat do."""
+    """No relay was seen within the limit.
+
+    A relay that has since stopped, such as one started by Celery beat, counts as seen.
+    """
     RELAY_MISSING = auto()
-    """A relay has vanished while others are alive."""
+    """A relay has disappeared while other relays are still running."""
     BROKER_DOWN = auto()
     CALLS_UNRESOLVED = auto()
     """The outcome of a call to another system has been unknown for longer than the limit."""
     CALLS_RECENTLY_UNRESOLVED = auto()
-    """Outcomes of calls are unknown, but none for longer than the limit."""
+    """Some external calls have an unknown outcome, but none of them is older than the limit."""
     DEAD = auto()
     DEAD_LETTERS = auto()
     RETRYING = auto()
     BLOCKED = auto()
-    """Messages are blocked while some have failed. Waiting for a message in flight is no trouble."""
+    """Some messages are blocked while others are dead or retrying.
+
+    Waiting for a message that is in flight is normal and is not reported.
+    """
 
 
 def troubles(
     stats: Stats, *, max_age: timedelta | None = None, max_dead: int | None = 0
 ) -> set[Trouble]:
-    """The troubles that these statistics show.
+    """Return the problems that these statistics show.
 
-    ``max_age`` is the limit of all ages, by default ``OUTBOX["ALERT_AGE"]``. ``max_dead`` messages may be dead;
-    None: any number.
+    :param stats: The statistics to evaluate.
+    :param max_age: The limit for all age conditions. The default is ``OUTBOX["ALERT_AGE"]``.
+    :param max_dead: The number of dead messages to tolerate, or None to tolerate any number.
     """
     settings = outbox_settings()
     limit = settings.alert_age if max_age is None else max_age

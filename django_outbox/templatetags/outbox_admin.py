@@ -1,7 +1,7 @@
-"""How the admin's templates write numbers and times.
+"""Template filters that format numbers and times on the outbox's admin pages.
 
-Django imports this in every project that renders templates, with the admin or without: nothing here may
-need it.
+Django imports this module in every project that renders templates, so it must work without
+``django.contrib.admin`` installed.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ register.filter("outbox_time", as_element)
 
 @register.filter
 def outbox_number(number: float) -> str:
-    """Whole, with the language's separators, whatever the settings say: large ones are compared."""
+    """Round a number and format it with thousands separators, regardless of the settings."""
     return formats.number_format(round(number), force_grouping=True)
 
 
 @register.filter
 def outbox_count(count: Count) -> str:
-    """A count; ``10,000+`` where no further is counted."""
+    """Format a count, with a plus sign (``10,000+``) if counting stopped at the limit."""
     return f"{outbox_number(count.counted)}{'+' if count.is_estimate else ''}"

@@ -117,7 +117,7 @@ def test_nothing_is_stuck_is_not_said_where_something_is(browse, capsys):
     assert "Nothing is stuck" not in text_of(page)
     assert "28 calls to other systems have no known outcome, the oldest for 20 h" in text_of(page)
     assert "The relay killed:1" in text_of(page)
-    [calls] = re.findall(r'href="([^"]+)">See which<', page.content.decode())
+    [calls] = re.findall(r'href="([^"]+)">View these calls<', page.content.decode())
     assert client.get(calls).context["cl"].result_count == 28
 
     with pytest.raises(CommandError, match=r"The outcome of a call .* unknown for 20 h") as raised:
