@@ -317,7 +317,7 @@ def test_a_missing_permission_is_told_and_nothing_is_touched(plant, outbox_setti
         for configure, write, read, told in (
             ("", ".*", ".*", "to configure and to read"),
             (".*", ".*", "", "ACCESS_REFUSED"),
-            (".*", "", ".*", "stay in"),
+            (".*", "", ".*", "could not be requeued"),
         ):
             control("set_permissions", "-p", vhost, user, configure, write, read)
             assert told in refusal("--requeue", "--all")
