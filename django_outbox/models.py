@@ -1,4 +1,4 @@
-"""The models of the outbox, the deliveries, the inbox, task results and running relays."""
+"""The models of the outbox, the inbox, task results and running relays."""
 
 from __future__ import annotations
 
