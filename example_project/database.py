@@ -1,4 +1,4 @@
-"""The two things that the example's code does otherwise on MongoDB: transactions and ids.
+"""Transactions and ids, the two things that the example does differently on MongoDB.
 
 A project on SQL writes ``from django.db import transaction``, and its ids are integers.
 """
@@ -23,5 +23,5 @@ else:
 
 
 def plain_id(pk: object) -> int | str:
-    """Return a primary key as events have it: MongoDB's ObjectId becomes a string."""
+    """Return a primary key for use in an event: MongoDB's ObjectId becomes a string."""
     return pk if isinstance(pk, int) else str(pk)

@@ -18,7 +18,7 @@ RINGS = ("OUTBOX_KEYRING", "OUTBOX_INDEX_KEYRING")
 
 
 def keep_development_keys(path: Path) -> None:
-    """Write the file where there is none, readable by its owner only."""
+    """Create the key file if it does not exist. Only its owner can read it."""
     if path.exists():
         return
     keys = (base64.b64encode(os.urandom(32)).decode() for _ in RINGS)

@@ -23,13 +23,13 @@ env = environ.Env()
 read_variables(BASE_DIR / ".env")
 
 DEBUG = env.bool("DEBUG", default=True)
-# A key for everybody is none: good enough on a laptop, refused where DEBUG is off.
+# The default secret key is public, so it is accepted only while DEBUG is on.
 SECRET_KEY = env.str("SECRET_KEY", **({"default": "example-for-development"} if DEBUG else {}))
 if DEBUG and "OUTBOX_KEYRING" not in env.ENVIRON:
     keep_development_keys(BASE_DIR / "development.keys")
     read_variables(BASE_DIR / "development.keys")
 ALLOWED_HOSTS = env.list("ALLOWED_HOSTS", default=[])
-# Pages and mails of errors print what was posted and what is in frames: masked.
+# Mask personal data in error pages and error e-mails, which show POST data and local variables.
 DEFAULT_EXCEPTION_REPORTER_FILTER = "django_outbox.encryption.debug.MaskingReporterFilter"
 
 INSTALLED_APPS = [
@@ -108,14 +108,14 @@ USE_TZ = True
 STATIC_URL = "static/"
 
 EXCHANGE = env.str("OUTBOX_EXCHANGE", default="domain.events")
-#: What is read by whom: the ledger's consumers have a queue of their own.
+#: The ledger's consumers read from their own queue.
 QUEUES = {"ledger": {"CONSUMERS": ["ledger.invoices", "ledger.payments"]}}
 OUTBOX: dict[str, Any] = {
     "SOURCE": "/example/billing",
     # With runserver and in the shell events arrive without a relay.
     "PUBLISH_ON_COMMIT": env.bool("OUTBOX_PUBLISH_ON_COMMIT", default=DEBUG),
     "ROUTES": [("#", {"published_by": env.str("OUTBOX_PUBLISHED_BY", default="relay")})],
-    # What `outbox_topology` declares on RabbitMQ.
+    # `outbox_topology` creates these queues on RabbitMQ.
     "TOPOLOGY": {"EXCHANGE": EXCHANGE, "QUEUES": QUEUES},
 }
 if django.VERSION >= (6, 0):
@@ -127,7 +127,7 @@ if django.VERSION >= (6, 0):
         }
     }
     OUTBOX["TOPOLOGY"]["QUEUES"]["tasks"] = {"CONSUMERS": ["django-tasks"]}
-# The keys that seal personal data, and those that make it searchable.
+# One keyring encrypts personal data, and the other makes it searchable.
 OUTBOX_ENCRYPTION: dict[str, Any] = {
     "KEYRINGS": {"default": env.str("OUTBOX_KEYRING"), "index": env.str("OUTBOX_INDEX_KEYRING")}
 }

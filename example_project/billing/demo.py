@@ -1,4 +1,4 @@
-"""The life of a message, step by step, as the tables tell it.
+"""Follow a message step by step, and print the tables after each step.
 
 Nothing printed here is made up: every line is read from the database after the fact, or is what the
 library returned. It can be run as often as you like; each run adds one invoice.
@@ -38,7 +38,7 @@ class ChangedOurMind(Exception):
 
 
 class WatchedPublisher(LocalPublisher):
-    """The local publisher, telling what the tables say before and after it hands a message over."""
+    """A local publisher that prints the tables before and after it delivers a message."""
 
     def __init__(self, alias: str, options: Mapping[str, Any], say: Say) -> None:
         super().__init__(alias, options)
@@ -72,7 +72,7 @@ def migrate(say: Say) -> None:
 
 
 def draft() -> Invoice:
-    """A new draft, of a customer who is made at the first run."""
+    """Create a draft invoice, and on the first run also its customer."""
     customer, _ = Customer.objects.get_or_create(
         tax_id=TAX_ID, defaults={"name": "Ada Example", "email": "ada@example.com"}
     )
@@ -81,7 +81,7 @@ def draft() -> Invoice:
 
 
 def commit(say: Say) -> OutboxMessage:
-    """Issue an invoice: the change and the event about it in one transaction."""
+    """Issue an invoice, which writes the change and its event in one transaction."""
     invoice = issue_invoice(draft().pk)
     invoice.refresh_from_db()
     message = OutboxMessage.objects.get(
@@ -97,7 +97,7 @@ def commit(say: Say) -> OutboxMessage:
 
 
 def roll_back(say: Say) -> None:
-    """Issue another one, and change our mind before the transaction ends."""
+    """Issue another invoice, and then roll the transaction back."""
     other = draft()
     say("before", _counts())
     try:
@@ -110,7 +110,7 @@ def roll_back(say: Say) -> None:
 
 
 def relay(say: Say) -> list[Message]:
-    """Run the relay until nothing is due; returns what it sent."""
+    """Run the relay until no message is due, and return the messages that it sent."""
     publisher = WatchedPublisher("default", {}, say)
     Relay(publisher_for=lambda alias: publisher).drain()
     for message in publisher.sent:
@@ -121,7 +121,7 @@ def relay(say: Say) -> list[Message]:
 
 
 def sealed(say: Say, message: OutboxMessage) -> None:
-    """What somebody reads who has stolen the database, and what the owner of the keys reads."""
+    """Show the stored ciphertext next to the values that the keys decrypt."""
     customer = Customer.objects.get(tax_id=TAX_ID)
     say("customer's row", _shortened(_raw("name", Customer, customer.pk)))
     payload = json.dumps(message.payload["customer"]["name"])
@@ -152,7 +152,7 @@ def duplicate(say: Say, message: Message) -> None:
 
 
 def _short(of: OutboxMessage | ProcessedMessage | Receipt) -> str:
-    """The end of the message id: its beginning is the time, the same for all of a moment."""
+    """Return the end of the message id. Its beginning is a timestamp, so it barely varies."""
     return f"…{str(of.message_id)[-8:]}"
 
 

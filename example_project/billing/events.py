@@ -20,7 +20,7 @@ CURRENCY: dict[str, Any] = {"type": "string", "pattern": "^[A-Z]{3}$"}
 
 @dataclass(frozen=True)
 class BilledCustomer:
-    """The customer as an invoice names them."""
+    """The customer's details as they appear on an invoice."""
 
     id: int | str
     name: str
@@ -35,7 +35,7 @@ class BilledCustomer:
 )
 @dataclass(frozen=True)
 class InvoiceIssued:
-    """An invoice has got its number and is on its way to the customer."""
+    """An invoice has been given its number and is being sent to the customer."""
 
     invoice_id: int | str
     number: str

@@ -11,7 +11,7 @@ from django_outbox.encryption import BlindIndexField, EncryptedCharField, Encryp
 
 
 class Customer(models.Model):
-    """Whom we bill. Who that is stands nowhere in clear; the tax number can be searched for."""
+    """A customer. The personal fields are encrypted, and the tax number is searchable."""
 
     name = EncryptedCharField(_("name"), max_length=200)
     email = EncryptedEmailField(_("e-mail"))
@@ -19,12 +19,12 @@ class Customer(models.Model):
     tax_id_index = BlindIndexField("tax_id", normalisers=["digits"], unique=True)
 
     def __str__(self) -> str:
-        # Not the name: the admin's log keeps this text, and error pages show it.
+        # Leave out the name, because the admin's log stores this text and error pages show it.
         return f"customer {self.pk}"
 
 
 class Invoice(models.Model):
-    """What a customer owes. ``version`` counts its changes of state: the sequence of its events."""
+    """An invoice. ``version`` counts its state changes and is the sequence of its events."""
 
     class State(models.TextChoices):
         DRAFT = "draft", _("draft")
@@ -47,14 +47,14 @@ class Invoice(models.Model):
         return self.number or f"draft {self.pk}"
 
     def sum_of_lines(self) -> Decimal:
-        """What the lines add up to."""
+        """Return the sum of the invoice's lines."""
         # Not aggregate(), which MongoDB's backend cannot run inside a transaction.
         total = sum((line.quantity * line.unit_price for line in self.lines.all()), Decimal(0))
         return total.quantize(Decimal("0.01"))
 
 
 class InvoiceLine(models.Model):
-    """One position of an invoice."""
+    """One line item of an invoice."""
 
     invoice = models.ForeignKey(Invoice, models.CASCADE, related_name="lines")
     description = models.CharField(_("description"), max_length=200)

@@ -1,4 +1,4 @@
-"""What billing does. Each change of state and the event about it commit together, or neither does."""
+"""The billing operations. Each one commits its change and its event in one transaction."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class WrongState(Exception):
 
 @transaction.atomic
 def draw_up_invoice(customer: Customer, lines: list[tuple[str, int, Decimal]]) -> Invoice:
-    """Write a draft: nobody else hears of it, so there is no event."""
+    """Create a draft invoice. No other app needs to know, so there is no event."""
     invoice = Invoice.objects.create(customer=customer)
     InvoiceLine.objects.bulk_create(
         InvoiceLine(invoice=invoice, description=text, quantity=quantity, unit_price=price)
@@ -32,7 +32,7 @@ def draw_up_invoice(customer: Customer, lines: list[tuple[str, int, Decimal]]) -
 
 @transaction.atomic
 def issue_invoice(invoice_id: int) -> Invoice:
-    """Give a draft its number and tell the world. Raises ``WrongState`` for anything but a draft."""
+    """Number a draft and enqueue its event. Raise ``WrongState`` if it is not a draft."""
     invoice = _locked(invoice_id, Invoice.State.DRAFT)
     invoice.state = Invoice.State.ISSUED
     invoice.issued_on = timezone.localdate()
@@ -54,7 +54,7 @@ def issue_invoice(invoice_id: int) -> Invoice:
 
 @transaction.atomic
 def record_payment(invoice_id: int) -> Invoice:
-    """An issued invoice was paid in full. Raises ``WrongState`` for anything but an issued one."""
+    """Mark an issued invoice as paid. Raise ``WrongState`` if it is in another state."""
     invoice = _locked(invoice_id, Invoice.State.ISSUED)
     invoice.state = Invoice.State.PAID
     _save(invoice)

@@ -9,7 +9,7 @@ from example_project.billing.models import Invoice
 
 @task
 def sum_up(customer_id: int | str) -> str:
-    """What a customer owes: nobody waits for it at a page, who asks for the result has it."""
+    """Return the total that a customer owes. Callers read it from the task's result."""
     issued = Invoice.objects.filter(customer__pk=customer_id, state=Invoice.State.ISSUED)
     # Not aggregate(), which MongoDB's backend cannot run inside a transaction.
     return str(sum(invoice.total or 0 for invoice in issued.only("total")))

@@ -1,4 +1,4 @@
-"""What the ledger does about billing's events: it books them, each one once."""
+"""The ledger's consumers, which book each of billing's events exactly once."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ Account = Entry.Account
 
 @consumer("invoice.issued", name="ledger.invoices")
 def book_invoice(message: Message) -> None:
-    """The customer owes us the total, and we have earned it."""
+    """Book the invoice's total as a receivable and as revenue."""
     book(message, debit=Account.RECEIVABLE, credit=Account.REVENUE)
 
 
 @consumer("invoice.paid", name="ledger.payments")
 def book_payment(message: Message) -> None:
-    """The total is on our bank account, and nobody owes it any more."""
+    """Move the invoice's total from the receivables to the bank account."""
     book(message, debit=Account.BANK, credit=Account.RECEIVABLE)
 
 
 def book(message: Message, *, debit: Account, credit: Account) -> None:
-    """Both sides of a booking. The inbox's transaction is open, so both or neither are written."""
+    """Write both sides of a booking. They commit together in the inbox's transaction."""
     total = Decimal(message.payload["total"])
-    # Sealed in the table and in the queue, open here; sealed again in the ledger's own column.
+    # The consumer receives the decrypted value, and the ledger's own column encrypts it again.
     customer = message.payload.get("customer", {}).get("name", "")
     Entry.objects.bulk_create(
         Entry(

@@ -1,4 +1,4 @@
-"""Double-entry bookkeeping, as small as it gets."""
+"""A minimal model for double-entry bookkeeping."""
 
 from __future__ import annotations
 
