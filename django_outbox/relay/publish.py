@@ -117,8 +117,12 @@ class InFlightBatches:
             part = InFlightBatch(alias, replace(batch, claimed=tuple(claimed)))
             self._in_flight.append(part)
             if alias is None or not self._publishers[alias].supports_concurrent_publish:
+                # Releasing a suspect row could take back the only attempt that keeps it ahead of
+                # the later rows of its aggregate.
                 part.waiting.update(
-                    each.row_id for each in claimed if not is_exhausted(each.charged, self._retry)
+                    each.row_id
+                    for each in claimed
+                    if not (each.is_suspect or is_exhausted(each.charged, self._retry))
                 )
                 self._inline.append(part)
                 continue

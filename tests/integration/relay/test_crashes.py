@@ -7,9 +7,14 @@ from datetime import UTC, datetime
 
 import pytest
 
+from django_outbox import enqueue
+from django_outbox.conf import outbox_settings as current_settings
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.publish import InFlightBatches
+from django_outbox.relay.settle import begin_alone, prolong_lease
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import WITH_MONGODB
 from tests.support.rows import LIMITS, enqueue_numbered
@@ -114,3 +119,18 @@ def test_an_outage_after_a_crash_keeps_the_order_and_counts_no_attempt(database,
     run(publisher)
     assert numbers(publisher) == [0, 1, 2]
     assert states() == [(Status.PUBLISHED, 1)] * 3
+
+
+def test_a_suspect_keeps_its_place_if_the_lease_is_extended_before_it_is_published(database):
+    with database.atomic():
+        first, _second = [enqueue("invoice.issued", {}, aggregate=("invoice", "7")) for _ in "ab"]
+    abandon(database)
+    batch = database.claim(LIMITS, "a slow relay")
+    in_flight = InFlightBatches(
+        current_settings(), {"default": LocalPublisher("default", {})}, None
+    )
+    in_flight.send(begin_alone(database, batch, batch.claimed[0]))
+    (part,) = in_flight.abandon()
+    prolong_lease(database, part.batch, part.waiting)
+    expire_leases()
+    assert [each.row_id for each in database.claim(LIMITS, "another relay").claimed] == [first.pk]
