@@ -63,12 +63,14 @@ def serving(alias: str) -> AbstractContextManager[object]:
 
     Without ``OUTBOX_TENANTS``, an outbox in another database than the routers name now was written
     while they chose that database. The tables that they keep beside the outbox, above all the inbox,
-    are then used in that database too.
+    are then used in that database too. A second alias of the same database changes nothing, because
+    the inbox has to use the same connection as the handlers.
     """
     hook, routed = configured(), outbox_alias()
     if hook is None:
         is_routed = bool(router.routers) and not outbox_settings().database
-        return _replacing(routed, alias) if is_routed and alias != routed else nullcontext()
+        is_elsewhere = is_routed and alias != routed and not database_for(alias).is_same_as(routed)
+        return _replacing(routed, alias) if is_elsewhere else nullcontext()
     if alias == routed:
         return hook.activate(None) if hook.is_shared(_outbox_model()) else nullcontext()
     return hook.activate(_owner(hook, alias))

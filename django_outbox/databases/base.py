@@ -306,6 +306,15 @@ class Database(ABC):
                 words |= {"listed": self.listed.format(**named), "now": self.dialect.now, **named}
                 cursor.execute(sql.format(**words), ())
 
+    def is_same_as(self, alias: str) -> bool:
+        """Return whether another alias leads to the same outbox as this one."""
+        ours, theirs = self.connection.settings_dict, connections[alias].settings_dict
+        is_same = all(
+            str(ours[key]) == str(theirs[key]) for key in ("ENGINE", "HOST", "PORT", "NAME")
+        )
+        sockets = {each["OPTIONS"].get("unix_socket") for each in (ours, theirs)}
+        return is_same and len(sockets) == 1
+
     def claim(self, limits: Limits, leased_by: str) -> Batch | None:
         """Lease a batch of due messages and return it, or return None if no message is due.
 

@@ -323,6 +323,10 @@ _POOLED = (
     "poll although OUTBOX['WAKEUP'] is 'notify'."
 )
 _UNPOOL = "Connect the relay directly to the server, or set OUTBOX['WAKEUP'] to 'poll'."
+#: Identifies a table among all servers. Its parameter is the table's name.
+_IDENTITY = """
+SELECT extract(epoch FROM pg_postmaster_start_time()), current_database(), to_regclass(%s)::oid
+"""
 _WALK_INDEXES = """
 SELECT set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
     set_config('enable_sort', 'off', TRUE)
@@ -673,6 +677,23 @@ class PostgreSQL(Database):
         if outbox_settings().wakeup == "notify" and not leads_to_server(self.connection):
             found.append((_POOLED, _UNPOOL))
         return found
+
+    def is_same_as(self, alias: str) -> bool:
+        # The settings cannot tell: a pooler has its own address, and search paths may differ.
+        if connections[alias].vendor != self.vendor:
+            return False
+        identities = set()
+        try:
+            for each in (self.alias, alias):
+                with connections[each].cursor() as cursor:
+                    cursor.execute(_IDENTITY, [self.table])
+                    identities.add(cursor.fetchone())
+        except DatabaseError:
+            # A relay has to start while a database is down. Poolers usually keep the name.
+            ours, theirs = self.connection.settings_dict, connections[alias].settings_dict
+            options = {each["OPTIONS"].get("options") for each in (ours, theirs)}
+            return ours["NAME"] == theirs["NAME"] and len(options) == 1
+        return len(identities) == 1
 
     def notice_lost_server(self) -> None:
         notice_lost_server(self.connection)

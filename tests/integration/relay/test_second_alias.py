@@ -1,0 +1,47 @@
+"""A relay may use a second alias of the project's database, for example to bypass a pooler."""
+
+from __future__ import annotations
+
+import pytest
+from django.db import transaction
+
+from django_outbox import enqueue
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.databases import database_for
+from django_outbox.relay.loop import Relay
+from django_outbox.testing import Outbox
+from tests.testapp.models import Invoice
+
+LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
+
+
+class WritesToDefault:
+    def db_for_write(self, model, **hints):
+        return "default"
+
+
+@pytest.mark.parametrize(
+    ("database", "alias"),
+    [("postgresql", "postgresql"), ("mysql", "mysql")],
+    indirect=["database"],
+)
+def test_the_inbox_stays_in_the_handlers_transaction(database, alias, settings, outbox_settings):
+    settings.DATABASE_ROUTERS = [WritesToDefault()]
+    outbox_settings(PUBLISHERS=LOCAL, BACKOFF_BASE=20)
+    errors = [ValueError()]
+    with isolated_registry():
+
+        @consumer("invoice.*", name="copies")
+        def copy(message):
+            Invoice.objects.create(number="copy")
+            if errors:
+                raise errors.pop()
+
+        with transaction.atomic():
+            enqueue("invoice.issued", {})
+        for _ in range(2):
+            Outbox().make_due()
+            Relay(database_for(alias)).drain()
+    assert not errors
+    assert Invoice.objects.count() == 1
