@@ -1,12 +1,13 @@
-"""Encrypted model fields with blind indexes, and sealed members of payloads.
+"""Encrypted model fields, blind indexes, and encryption of fields in event payloads.
 
-To read in this order: how a value is sealed (``fields``, ``crypto``, ``keyrings``), how it is found
-(``blind_index``, ``queries``), and how it gets another key (``rotation``, ``fingerprints``).
-Members of payloads are sealed in ``jwe``.
+To learn the code, read how a value is encrypted (``fields``, ``crypto``, ``keyrings``), then how it
+is looked up (``blind_index``, ``queries``), then how keys are rotated (``rotation``,
+``fingerprints``). The module ``jwe`` encrypts payload fields.
 
-A Django app of its own (label ``django_outbox_encryption``): it imports nothing else of
-django_outbox and can be used alone. The path of the fields here enters users' migrations and is
-final. Names are imported on first use (PEP 562), since Django loads this package before any model.
+This package is a separate Django app with the label ``django_outbox_encryption``. It imports
+nothing else from django_outbox, so it can be used alone. Users' migrations import the fields from
+here, so these import paths must never change. Names are imported on first use (PEP 562), because
+Django loads this package before models can be imported.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
         EncryptedTextField,
     )
 
-#: The modules of what is not in ``field_types``.
+#: The module that defines each name. Names that are not listed are in ``field_types``.
 _HOMES = {
     "BlindIndexField": "blind_index",
     "Undecryptable": "masking",

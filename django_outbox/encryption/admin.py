@@ -1,4 +1,7 @@
-"""Search sealed values in the admin. Importing this module adds ``key_admin`` to the default site."""
+"""Search encrypted fields in the admin.
+
+Importing this module also registers the key status page on the default admin site.
+"""
 
 from __future__ import annotations
 
@@ -16,23 +19,23 @@ from django_outbox.encryption.queries import encrypted_field_at
 
 
 class BlindSearchMixin:
-    """Lets the admin's search box find rows by whole sealed values.
+    """A ``ModelAdmin`` mixin that lets the search box find exact values of encrypted fields.
 
-    ``blind_search_fields = ["tax_id"]``, beside ``search_fields``: rows match when one of these
-    fields equals what was typed (as its blind index's normalisers see it), or when
-    ``search_fields`` match. A field that cannot have such a value is not asked.
+    List the fields in ``blind_search_fields``, for example ``["tax_id"]``. A row matches if one of
+    these fields equals the search term after normalising, or if ``search_fields`` match. A field is
+    skipped if the search term is not a possible value for it.
     """
 
     blind_search_fields: tuple[str, ...] | list[str] = ()
 
     def get_search_fields(self, request: Any) -> Any:
-        """Django shows the search box only where something is searched."""
+        """Return the searched fields. Django hides the search box if there are none."""
         return super().get_search_fields(request) or self.blind_search_fields  # type: ignore[misc]  # a mixin
 
     def get_search_results(
         self, request: Any, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """What ``search_fields`` find, and the rows with exactly this sealed value."""
+        """Return the rows that match ``search_fields`` or have exactly this encrypted value."""
         clear_fields = getattr(self, "search_fields", ())
         found, may_repeat = queryset.none(), False
         if clear_fields:
@@ -50,14 +53,15 @@ class BlindSearchMixin:
 
 
 def _can_match(model: type[Model], name: str, term: str) -> bool:
-    """Whether the term can be a value of the field, and its blind index leaves something of it.
+    """Return whether the term is a possible value of the field and is not empty once normalised.
 
-    Nothing is left of a name by ``digits``: it would find the rows whose value is empty.
+    For example, the ``digits`` normaliser turns a person's name into an empty string, which would
+    match every row whose value is empty.
     """
     __traceback_hide__ = True
     field = encrypted_field_at(model, name)
     if field is None or field.blind_index is None:
-        return True  # The query answers, or says what is missing.
+        return True  # The query raises an error that explains the misconfiguration.
     try:
         text = field.index_text(term)
     except (TypeError, ValueError):
@@ -66,5 +70,5 @@ def _can_match(model: type[Model], name: str, term: str) -> bool:
 
 
 if apps.is_installed("django_outbox.encryption"):
-    # The mixin alone needs no app; the keys have a table.
+    # The mixin works without the app, but the key status page needs the app's table.
     register(admin.site)

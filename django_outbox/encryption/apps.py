@@ -1,4 +1,4 @@
-"""The app: its table of fingerprints and its checks."""
+"""The Django app configuration of ``django_outbox.encryption``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class EncryptionConfig(AppConfig):
-    """``INSTALLED_APPS = ["django_outbox.encryption", …]``."""
+    """The app that is enabled by adding ``"django_outbox.encryption"`` to ``INSTALLED_APPS``."""
 
     name = "django_outbox.encryption"
     label = "django_outbox_encryption"
@@ -16,7 +16,7 @@ class EncryptionConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register checks, look-ups and what migrations need; record the keys after each migrate."""
+        """Register the checks, lookups and hooks, and record key fingerprints after ``migrate``."""
         # Imported here: models are not ready when Django reads this module.
         from django_outbox.encryption import (
             autodetector,

@@ -1,8 +1,9 @@
-"""What ``makemigrations`` and ``migrate`` know of encrypted fields and their blind indexes.
+"""Make ``makemigrations`` and ``migrate`` handle encrypted fields and their blind indexes.
 
-No database drops a column that another one is generated from, MySQL does not rename it, PostgreSQL does
-not alter it, and Django alters no generated column. So a blind index is removed before its source is
-touched, and added after.
+A blind index is a generated column. No database can drop the column that it is generated from,
+MySQL cannot rename that column, and PostgreSQL cannot alter it. Django cannot alter the generated
+column itself. A migration therefore removes the blind index before it changes the encrypted field,
+and adds the index again afterwards.
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ _Key = tuple[str, str, str]
 
 
 def register() -> None:
-    """Have ``makemigrations`` and ``migrate`` use this autodetector, on top of another app's."""
+    """Make ``makemigrations`` and ``migrate`` use this autodetector, in addition to any other."""
     compat.extend_autodetector(Autodetector)
 
 
 class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
-    """Django's autodetector, for blind indexes and contexts too."""
+    """Django's migration autodetector, extended for blind indexes and encryption contexts."""
 
-    # Django's own, which its type stubs leave out.
+    # These attributes are defined by Django, but are missing from its type stubs.
     old_field_keys: set[_Key]
     new_field_keys: set[_Key]
     generated_operations: dict[str, list[Any]]
 
     def changes(self, *args: Any, **kwargs: Any) -> Any:
-        """Detect the changes; in an interactive run, print the context that a renamed field has to name."""
+        """Detect changes. In an interactive run, print the ``context`` a renamed field needs."""
         found = super().changes(*args, **kwargs)
         output = getattr(self.questioner, "prompt_output", None)
         if output is not None:
@@ -44,13 +45,17 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         return found
 
     def _field_before(self, field: Any) -> Any:
-        """What the migrations so far have in the place of a model's field."""
+        """Return the field as the existing migrations define it, following renames."""
         meta = field.model._meta
         key = (meta.app_label, meta.model_name, field.name)
         return self._old_field(*key[:2], self.renamed_fields.get(key, field.name))
 
     def only_relation_agnostic_fields(self, fields: dict[str, Any]) -> list[Any]:
-        """The definitions by which Django recognises a renamed model: an index names its source by position."""
+        """Return the field definitions that Django compares to detect a renamed model.
+
+        A blind index refers to its encrypted field by position here, so that the comparison still
+        matches if that field is renamed too.
+        """
         definitions: list[Any] = super().only_relation_agnostic_fields(fields)
         names = sorted(fields)
         for name, definition in zip(names, definitions, strict=True):
@@ -60,7 +65,10 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         return definitions
 
     def create_altered_constraints(self) -> None:
-        """Add constraints again that name a re-added blind index: a database may drop them with its column."""
+        """Recreate the constraints and indexes on a blind index that is removed and added again.
+
+        The database may drop them together with the blind index's column.
+        """
         super().create_altered_constraints()
         for app_label, model_name, index in self._indexes_of_other_sources():
             state = self.to_state.models[app_label, model_name]
@@ -75,7 +83,7 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
                         altered[f"added_{option}"].append(each)
 
     def generate_removed_fields(self) -> None:
-        """Remove blind indexes too whose source changes under an old name; they are added again."""
+        """Also remove each blind index whose source field changed, so that it is added again."""
         super().generate_removed_fields()
         for key in list(self._indexes_of_other_sources()):
             self.remove_field(*key)
@@ -85,7 +93,7 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         for app_label, model_name, name in sorted(self.old_field_keys & self.new_field_keys):
             old = self._old_field(app_label, model_name, name)
             new = self.to_state.models[app_label, model_name].fields[name]
-            # A column of another kind under this name cannot be altered into an index either, nor back.
+            # An ordinary column cannot be altered into a blind index either, or the reverse.
             sources = [getattr(field, "source_name", None) for field in (old, new)]
             if old is not None and sources[0] != sources[1]:
                 yield app_label, model_name, name
@@ -96,7 +104,7 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         return None if model is None else model.fields.get(name)
 
     def reorder_operations(self) -> None:
-        """Remove a blind index before its source is touched, and add it afterwards."""
+        """Remove a blind index before its encrypted field is changed, and add it afterwards."""
         for app_label, found in self.generated_operations.items():
             for each in list(found):
                 if isinstance(each, ops.RemoveField):
@@ -117,7 +125,7 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
 
 
 def _touches(model_name: str, *names: str) -> Callable[[Any], bool]:
-    """Whether an operation adds, removes, alters or renames one of the model's fields."""
+    """Return a function that tests whether a migration operation changes one of these fields."""
 
     def touches(operation: Any) -> bool:
         return (

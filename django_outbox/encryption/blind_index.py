@@ -1,9 +1,9 @@
-"""Blind indexes: find a sealed value by equality without opening any.
+"""Blind indexes, which find an encrypted value by equality without decrypting any row.
 
-The tag stands inside the stored value, ``<index kid>:<32 hex>|ob1.g.…``, and ``BlindIndexField`` is
-the generated column over that beginning. Whatever writes the value writes the tag with it. A query asks
-for the value's tag under every active index key, so it finds what was stored before and after a rotation
-alike.
+A *tag* is a keyed hash of the value. It is stored at the start of the encrypted value, as ``<index
+kid>:<32 hex>|ob1.g.…``, and ``BlindIndexField`` is a generated column that extracts it. Every write
+of the value therefore also writes the tag. A query searches for the value's tag under every active
+index key, so it finds rows written before and after a key rotation.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ from django_outbox.encryption.queries import label_of
 
 
 class _TagOfSavedRow(DeferredAttribute):
-    """None before the row is saved: Django reads unique fields of unsaved rows in ``full_clean``."""
+    """A descriptor that returns None for the blind index of an unsaved row.
+
+    ``full_clean()`` reads the unique fields of unsaved rows, where a generated field would raise.
+    """
 
     def __get__(self, instance: Any, cls: Any = None) -> Any:
         if instance is not None and instance._state.adding:
@@ -38,11 +41,15 @@ class _TagOfSavedRow(DeferredAttribute):
 
 
 class BlindIndexField(models.GeneratedField):
-    """The column that look-ups on an encrypted field of the same model use.
+    """An indexed column that lets queries find exact values of an encrypted field.
 
-    ``BlindIndexField("tax_id", normalisers=["digits"], unique=True)``. It is computed by the
-    database, never set. ``unique=True`` makes equal values collide (equal as the normalisers see
-    them); without it the column gets a plain index.
+    The database computes the column, so you never assign to it. For example:
+    ``BlindIndexField("tax_id", normalisers=["digits"], unique=True)``.
+
+    :param source: The name of an encrypted field of the same model.
+    :param normalisers: The names of the rules that decide which values count as equal.
+    :param unique: If true, two rows cannot have values that are equal after normalising. Otherwise
+        the column gets an ordinary index.
     """
 
     descriptor_class = _TagOfSavedRow
@@ -62,15 +69,18 @@ class BlindIndexField(models.GeneratedField):
         )
 
     def check(self, **kwargs: Any) -> Any:
-        """Django's checks, without asking the server for generated columns: all supported ones have them."""
+        """Run Django's checks, except the database query about support for generated columns.
+
+        Every database that this package supports has generated columns.
+        """
         return super().check(**{**kwargs, "databases": []})
 
     def deconstruct(self) -> Any:
-        """The path that migrations name for ever, and what the field was made with."""
+        """Return the field's arguments and its permanent import path, for migrations."""
         name, path, args, kwargs = super().deconstruct()
         for derived in ("expression", "output_field", "db_persist", "serialize"):
             kwargs.pop(derived, None)
-        # True is this field's default, where it is not unique.
+        # db_index defaults to True for this field, unless the field is unique.
         if not kwargs.get("unique") and not kwargs.pop("db_index", False):
             kwargs["db_index"] = False
         if self.normalisers:
@@ -80,32 +90,33 @@ class BlindIndexField(models.GeneratedField):
         return name, path, [self.source_name, *args], kwargs
 
     def db_type(self, connection: Any) -> Any:
-        """The column's type, spelled so that PostgreSQL gets no second index for LIKE."""
+        """Return the column type, spelled so that PostgreSQL gets no second index for LIKE."""
         db_type = super().db_type(connection)
         if connection.vendor == "postgresql" and db_type:
             return db_type.replace("varchar", "character varying", 1)
         return db_type
 
     def generated_sql(self, connection: Any) -> Any:
-        """The column's expression, for a source that is a sealed column by then.
+        """Return the SQL that generates the column.
 
-        PostgreSQL alters no column that another one is generated from.
+        Raise ``FieldError`` if the source field is not encrypted yet at this point of the
+        migration, because PostgreSQL cannot alter a column once another is generated from it.
         """
         if not hasattr(self.model._meta.get_field(self.source_name), "seal_context"):
             raise FieldError(
-                f"{self.model._meta.label}.{self.name}: {self.source_name!r} is not encrypted yet at"
-                " this point of the migration. Put the AlterField of the one before the AddField of"
-                " the other."
+                f"{self.model._meta.label}.{self.name}: {self.source_name!r} is not encrypted"
+                " yet at this point of the migration. Move the AlterField of the encrypted"
+                " field before the AddField of the blind index."
             )
         return super().generated_sql(connection)
 
     def tag(self, text: str, using: str) -> str:
-        """The tag to store beside this value (in its text form) on this database."""
+        """Return the tag to store with this value, which is given as text."""
         __traceback_hide__ = True
         return tag_of(text, context=self._context, normalisers=self.normalisers, using=using)
 
     def tags(self, text: str, using: str) -> list[str]:
-        """The tags under which this value may be found on this database."""
+        """Return the tags to search for to find this value, one for each active index key."""
         __traceback_hide__ = True
         return tags_of(text, context=self._context, normalisers=self.normalisers, using=using)
 
@@ -117,11 +128,16 @@ class BlindIndexField(models.GeneratedField):
 
 
 def tag_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: str) -> str:
-    """The value's tag under the primary index key, as it is stored: ``<index kid>:<32 hex>``.
+    """Return the blind index tag (a keyed hash) to store for a value.
 
-    ``context`` says what the value is (``crm.customer.tax_id``, or any name of the caller's that
-    belongs to nothing else); equal values have equal tags within one context only. ``using`` is the
-    database it will be written to, where the key's fingerprint is compared first.
+    :param value: The plaintext value.
+    :param context: A name for this kind of value that nothing else uses, such as
+        ``crm.customer.tax_id``. Equal values have equal tags only within one context.
+    :param normalisers: The names of the normalisers to apply to the value first.
+    :param using: The alias of the database that the tag will be written to. The key is verified
+        against the fingerprint in that database.
+    :returns: The tag under the primary index key, as ``<index kid>:<32 hex>``.
+    :raises EncryptionError: If the keyring ``index`` cannot be loaded or has the wrong key.
     """
     __traceback_hide__ = True
     key = verify_for_writing(keyring(INDEX), using)
@@ -129,7 +145,15 @@ def tag_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: 
 
 
 def tags_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: str) -> list[str]:
-    """The value's tags under every active index key: what a look-up has to ask for."""
+    """Return all blind index tags (keyed hashes) that a lookup of a value must search for.
+
+    :param value: The plaintext value.
+    :param context: The context that was passed to ``tag_of()`` when the value was stored.
+    :param normalisers: The names of the normalisers to apply to the value first.
+    :param using: The alias of the database that will be searched.
+    :returns: One tag for the primary index key and one for each retired index key.
+    :raises EncryptionError: If the keyring ``index`` cannot be loaded or has the wrong key.
+    """
     __traceback_hide__ = True
     text = normalise(value, normalisers)
     return [_tag(key, context, text) for key in verify_for_searching(keyring(INDEX), using)]
@@ -140,7 +164,7 @@ def _tag(key: Key, context: str, normalised: str) -> str:
     return f"{key.kid}:{blind_tag(key.secret, context, normalised)}"
 
 
-# Django takes SQLite's CREATE TABLE apart at ", " and trips over the arguments of functions there.
+# Django splits SQLite's CREATE TABLE statement at ", ", which would break function arguments.
 class _Substr(Substr):
     arg_joiner = ","
 
@@ -150,41 +174,41 @@ class _StrIndex(StrIndex):
 
 
 def _tag_expression(source: str) -> Case:
-    """The tag in a stored value; NULL for a value without one (NULL, clear, not yet indexed)."""
+    """Return an expression that extracts the tag from a stored value, or NULL if it has none."""
     head = _Substr(F(source), 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
     bar = _StrIndex(head, Value(crypto.AFTER_TAG))
     return Case(When(GreaterThan(bar, Value(1)), then=_Substr(head, Value(1), bar - Value(1))))
 
 
-# Look-ups that the index answers: ``exact``, ``in``, and ``iexact`` where its normalisers fold case.
+# Lookups that use the blind index: ``exact``, ``in``, and ``iexact`` if a normaliser folds case.
 
 
 class BlindExact(Lookup):
-    """Equality through the blind index."""
+    """The ``exact`` lookup of an encrypted field, which compares blind index tags."""
 
     lookup_name = "exact"
-    #: The look-up names the encrypted column, but compares its blind index.
+    #: The lookup names the encrypted column, but compares its blind index.
     asks_blind_index = True
 
     def get_prep_lookup(self) -> Any:
-        """The value as it was given; it is turned into tags when the query is compiled."""
+        """Return the value unchanged. It is converted to tags when the query is compiled."""
         if hasattr(self.rhs, "resolve_expression"):
             raise FieldError(
-                f"{self.lhs.output_field} is encrypted and can be compared with plain values only,"
-                " not with an expression or a subquery. Fetch what the subquery finds first, as a"
-                " list."
+                f"{self.lhs.output_field} is encrypted and can be compared with plain values"
+                " only, not with an expression or a subquery. Fetch the results of the"
+                " subquery as a list first."
             )
         return self.rhs
 
     def get_group_by_cols(self) -> list[Any]:
-        """The index too: a condition on groups sees only the columns that they were made by."""
+        """Add the blind index to GROUP BY, because HAVING can use only grouped columns."""
         columns = super().get_group_by_cols()
         if isinstance(self.lhs, Col) and (index := getattr(self.lhs.target, "blind_index", None)):
             return [*columns, index.get_col(self.lhs.alias)]
         return columns
 
     def as_sql(self, compiler: Any, connection: Any) -> Any:
-        """The index column among the tags of the value under every active index key."""
+        """Return SQL that matches the value's tag under any active index key."""
         __traceback_hide__ = True
         field, tags, clear = self._search_terms(connection.alias)
         name, name_params = compiler.compile(field.blind_index.get_col(self.lhs.alias))
@@ -192,7 +216,7 @@ class BlindExact(Lookup):
         params = [*name_params, *tags]
         if not allows_plaintext(field.seal_context):
             return sql, params
-        # NOT(…) of a clear row, whose tag is NULL, must be true.
+        # A plaintext row has a NULL tag, and the negated condition must be true for that row.
         sql, params = f"({name} IS NOT NULL AND {sql})", [*name_params, *params]
         if clear:
             raw, raw_params = compiler.compile(self.lhs)
@@ -201,7 +225,7 @@ class BlindExact(Lookup):
         return sql, params
 
     def as_mql(self, compiler: Any, connection: Any, as_expr: bool = False) -> Any:
-        """The same for django-mongodb-backend."""
+        """Return the MongoDB query that matches the value's tag under any active index key."""
         __traceback_hide__ = True
         field, tags, clear = self._search_terms(connection.alias)
         either: list[dict[str, Any]] = []
@@ -216,14 +240,15 @@ class BlindExact(Lookup):
         return {"$or": either}
 
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
-        """The field, the tags that are looked for, and the values too while some may be clear."""
+        """Return the field, the tags to search for, and the plaintext values to search for."""
         __traceback_hide__ = True
         column = self.lhs
-        # Not by its class: django-mongodb-backend makes columns of its own for a join.
+        # Test the target and not the class, because django-mongodb-backend creates its own column
+        # objects for joins.
         if not (isinstance(column, Col) and hasattr(column.target, "is_encrypted")):
             raise FieldError(
-                f"{column.output_field} is encrypted: filter by the column itself, not by what a"
-                " query made of it."
+                f"{column.output_field} is encrypted: filter by the column itself, not by"
+                " an expression that is computed from it."
             )
         field: Any = column.target
         # map() has no frame of its own, whose variables an exception page would show.
@@ -231,47 +256,53 @@ class BlindExact(Lookup):
         if not texts:
             raise EmptyResultSet
         tags = list(chain.from_iterable(map(field.blind_index.tags, texts, repeat(using))))
-        # A valid token is not searched as a clear value: it would find the row that it was copied from.
+        # Do not search for valid ciphertext as if it were plaintext, because that would find the
+        # row that the ciphertext was copied from.
         return field, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))
 
     def values(self) -> Iterable[Any]:
-        """The values asked for."""
+        """Return the values that the lookup searches for."""
         return [self.rhs]
 
 
 class BlindIExact(BlindExact):
-    """Equality without case, where the index's normalisers leave none."""
+    """The ``iexact`` lookup, available if the blind index has a normaliser that folds case."""
 
     lookup_name = "iexact"
 
 
 class BlindIn(BlindExact):
-    """Any of several values. None is no value: NULL equals nothing."""
+    """The ``in`` lookup of an encrypted field. It ignores None, because NULL equals nothing."""
 
     lookup_name = "in"
 
     def values(self) -> Iterable[Any]:
-        """The values asked for, each once where they can be told apart."""
+        """Return the values that the lookup searches for, without None."""
         if any(hasattr(value, "resolve_expression") for value in self.rhs):
-            raise FieldError(f"{self.lhs.output_field} is encrypted: 'in' takes plain values.")
+            raise FieldError(
+                f"{self.lhs.output_field} is encrypted: the 'in' lookup accepts only plain"
+                " values, not expressions."
+            )
         return [value for value in self.rhs if value is not None]
 
 
 def lookup_for(field: Any, name: str) -> type[Lookup[Any]]:
-    """The look-up of this name on an encrypted field. Raises ``FieldError`` saying what works."""
+    """Return the lookup class for an encrypted field, or raise ``FieldError`` if unsupported."""
     answered: dict[str, type[Lookup[Any]]] = {"isnull": IsNull}
-    advice = " For exact and in give the model a BlindIndexField."
+    advice = " To use exact and in, add a BlindIndexField to the model."
     if field.blind_index is not None:
         answered |= {"exact": BlindExact, "in": BlindIn}
         advice = (
-            " For iexact give the index a normaliser that folds case." if name == "iexact" else ""
+            " To use iexact, give the blind index a normaliser that folds case, such as casefold."
+            if name == "iexact"
+            else ""
         )
         if folds_case(field.blind_index.normalisers):
             answered["iexact"] = BlindIExact
     if name not in answered:
         raise FieldError(
-            f"{label_of(field)} is encrypted: the look-up {name!r} cannot be answered. What works:"
-            f" {', '.join(answered)}.{advice}"
+            f"{label_of(field)} is encrypted and does not support the lookup {name!r}."
+            f" Supported lookups: {', '.join(answered)}.{advice}"
         )
     return answered[name]
 

@@ -12,17 +12,17 @@ from django.db.models.lookups import Exact
 
 from django_outbox.encryption.queries import stored_text
 
-#: What one statement carries at most, in rows and in characters. MariaDB refuses more than 16 MiB.
+#: The maximum number of rows and characters per statement. MariaDB refuses more than 16 MiB.
 _ROWS, _CHARACTERS = 1000, 2**20
 
 Item = TypeVar("Item")
 
 
 class Change(NamedTuple):
-    """One row: its primary key, and a value for each field that is written.
+    """An update of one row: its primary key, and the new value of each field.
 
-    ``old`` is the text that was read from the first field. Where another one stands by now, the row is
-    left alone; None where the row is locked.
+    ``old`` is the text that was read from the first field. If the column has changed since then,
+    the row is not updated. Pass None to skip this comparison if the row is locked.
     """
 
     pk: Any
@@ -31,7 +31,7 @@ class Change(NamedTuple):
 
 
 def in_statements(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[list[Item]]:
-    """The items in batches, each for one statement; ``size_of`` counts the characters of one."""
+    """Yield batches that each fit into one statement. ``size_of`` returns an item's length."""
     batch: list[Item] = []
     size = 0
     for item in items:
@@ -45,8 +45,8 @@ def in_statements(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iter
 
 
 def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) -> int:
-    """Set these fields of one model in each of the rows. Returns how many rows were written."""
-    __traceback_hide__ = True  # What was read may be in clear.
+    """Update these fields in the given rows, and return the number of rows written."""
+    __traceback_hide__ = True  # The old values may be plaintext.
     connection = connections[using]
     if connection.vendor == "mongodb":
         return sum(map(_update_document, repeat(fields), changes, repeat(using)))
@@ -61,12 +61,12 @@ def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) ->
     key_pairs, rest = pairs[: len(keys)], pairs[len(keys) :]
     new_pairs, old_pairs = rest[: len(columns)], rest[len(columns) :]
     same = [f"target.{column} = {value}" for column, value in key_pairs]
-    # Without BINARY "ali", "ALI" and "ali " are one to MySQL.
+    # Without BINARY, MySQL treats "ali", "ALI" and "ali " as equal.
     exact = "BINARY " if is_mysql else ""
     same += [f"{exact}target.{column} = {value}" for column, value in old_pairs]
     where, row = " AND ".join(same), ", ".join(["%s"] * len(given))
     if is_mysql:
-        # The SELECT without rows gives the batch its names, and the collations of the table's columns.
+        # The empty SELECT gives the batch its column names and the table's collations.
         named = ", ".join(f"{column} AS column{n}" for n, column in enumerate(given, 1))
         rows = f" UNION ALL SELECT {row}" * len(changes)
         new = ", ".join(f"target.{column} = {value}" for column, value in new_pairs)

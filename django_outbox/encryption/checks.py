@@ -1,7 +1,6 @@
-"""System checks: keys, models and admin classes, before anything is read or written.
+"""System checks for keyrings, models with encrypted fields, and their admin classes.
 
-Each asks for the columns that hold sealed values, and says what one of them lacks. Ids are never used
-again; each has its line in docs/reference/checks.md.
+Each check id is listed in docs/reference/checks.md. Never reuse an id for another problem.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from django_outbox.encryption.rotation import FieldSource
 
 
 def register() -> None:
-    """Called once, when the app is ready."""
+    """Register the checks. Called once, when the app is ready."""
     checks.register(check_keyrings, checks.Tags.security)
     checks.register(check_fingerprints, checks.Tags.database)
     checks.register(check_models, checks.Tags.models)
@@ -42,14 +41,14 @@ def register() -> None:
 
 
 def _message(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:
-    """An error, or a warning where the number begins with W."""
+    """Return a check error, or a warning if the number begins with W."""
     kind = checks.Warning if number.startswith("W") else checks.Error
     return kind(text, hint=hint, obj=about, id=f"django_outbox_encryption.{number}")
 
 
-# The settings, the keyrings, and their keys against what the databases know of them.
+# Checks of the settings and keyrings, and of the keys against their recorded fingerprints.
 
-#: What is wrong with a ring, by the cause of its ``KeyringError``.
+#: The check id for each ``cause`` of a ``KeyringError``.
 _KEYRING_ERRORS = {
     "form": "E002",
     "length": "E003",
@@ -62,11 +61,11 @@ _KEYRING_ERRORS = {
     "primaries": "E010",
     "unreachable": "E011",
 }
-_GENERATE = "Make one with: manage.py outbox_keys generate"
+_GENERATE = "Generate a key with: manage.py outbox_keys generate"
 
 
 def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """The settings, and the rings that can be looked at without a network."""
+    """Check the settings, and the keyrings that can be loaded without using the network."""
     if problems := conf.settings_problems():
         return [_message("E001", problem, hint) for problem, hint in problems]
     found: list[CheckMessage] = []
@@ -74,7 +73,10 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
     settings = conf.encryption_settings()
     for provider in (*settings.providers.values(), *settings.topic_providers.values()):
         if isinstance(provider, FileKeys) and _is_open_to_all(provider):
-            text = f"{provider.path} holds keys, and everybody on this machine may open it."
+            text = (
+                f"{provider.path} contains keys, and every user of this machine can read or write"
+                " it."
+            )
             found.append(_message("W003", text, f"chmod 600 {provider.path}"))
     for name, provider in settings.providers.items():
         if provider.local:
@@ -84,11 +86,14 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
     for name, kind in ((conf.DEFAULT, EncryptedField), (conf.INDEX, BlindIndexField)):
         if name not in settings.providers and any(isinstance(each, kind) for each in columns):
             text = f'OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"] is not set, but models need it.'
-            hint = f"{_GENERATE}. Without it nothing can be sealed, opened or looked up."
+            hint = (
+                f"{_GENERATE}. Without this keyring, values cannot be encrypted, decrypted or"
+                " looked up."
+            )
             found.append(_message("W001", text, hint))
     for context in sorted(settings.allow_plaintext):
-        text = f'{context} may still hold clear values (OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"]).'
-        hint = "Finish with outbox_reencrypt, then take the field out of the list."
+        text = f'{context} may still contain plaintext (OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"]).'
+        hint = "Run outbox_reencrypt, then remove the field from ALLOW_PLAINTEXT."
         found.append(_message("W004", text, hint))
     return found
 
@@ -96,9 +101,9 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
 def check_fingerprints(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Compare every ring, those of remote providers too, with the fingerprints in the databases.
+    """Compare every keyring, including remote ones, with the fingerprints in the databases.
 
-    Runs only where databases are named: ``check --database default``, ``migrate``.
+    This check runs only with ``check --database`` and ``migrate``.
     """
     if not databases or conf.settings_problems():
         return []
@@ -110,7 +115,7 @@ def check_fingerprints(
             found += messages
     found += _check_topic_keys(local=False)
     for alias in databases:
-        # Without a table nothing is known yet, and nothing is sealed.
+        # If the table of fingerprints does not exist yet, nothing has been encrypted.
         with suppress(db.Error):
             found += _check_known_keys(rings, alias)
         found += _check_keys_of_values(rings, alias)
@@ -125,19 +130,20 @@ def _is_open_to_all(provider: FileKeys) -> bool:
 
 
 def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
-    """Load a ring and add it to those that are right."""
+    """Load a keyring and return its problems. If it has none, append it to ``rings``."""
     try:
         ring = conf.load_keyring(name)
         conf.refuse_shared_keys(ring, rings)
     except KeyringError as error:
         if error.cause == "empty":
             hint = (
-                "That is right where an image is built; where values are read or written it is not."
+                "You can ignore this while building an image. Processes that read or write"
+                " encrypted values need the keys."
             )
             return [_message("W002", f"Keyring {error}", hint)]
         hint = (
-            "Until that is right, the ring is not in force. New keys come from: manage.py outbox_keys"
-            " generate"
+            "The keyring cannot be used until you fix this. To generate a new key, run:"
+            " manage.py outbox_keys generate"
         )
         return [_message(_KEYRING_ERRORS[error.cause], f"Keyring {error}", hint)]
     except EncryptionError as error:
@@ -147,7 +153,7 @@ def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
 
 
 def _check_topic_keys(*, local: bool) -> Iterator[CheckMessage]:
-    """The keys that other services exported."""
+    """Check the topic keys that were received from other services."""
     for topic, provider in conf.encryption_settings().topic_providers.items():
         if provider.local is not local:
             continue
@@ -156,7 +162,7 @@ def _check_topic_keys(*, local: bool) -> Iterator[CheckMessage]:
         except EncryptionError as error:
             cause = getattr(error, "cause", "form")
             number = "W002" if cause == "empty" else _KEYRING_ERRORS[cause]
-            hint = "Until it can be used, personal members of this topic stay sealed here."
+            hint = "Personal fields of this topic cannot be decrypted until you fix this."
             yield _message(number, f"The exported key of {error}", hint)
 
 
@@ -167,18 +173,20 @@ def _check_known_keys(rings: list[Keyring], alias: str) -> Iterator[CheckMessage
             row = known.get((ring.name, key.kid))
             error = None if row is None else fingerprints.key_mismatch(row, key, ring)
             if error is not None:
-                hint = f"Nothing is written on database {alias!r} under this key until that is put right."
+                hint = (
+                    f"Nothing is encrypted with this key on database {alias!r} until you fix this."
+                )
                 yield _message("E012", f"Keyring {error}", hint)
 
 
 def _check_keys_of_values(rings: list[Keyring], alias: str) -> Iterator[CheckMessage]:
-    """Values whose key is not in its ring any more, or is another one there."""
+    """Report stored values whose key is missing from the keyring or has been replaced."""
     by_name = {ring.name: ring for ring in rings}
     try:
         if not fingerprints.keys_are_missing(rings, alias):
             return
     except db.Error:
-        return  # Out of reach: that is for the checks of the database itself.
+        return  # The database is unreachable, which other checks report.
     for source in rotation.sources():
         try:
             if not rotation.is_on(source, alias):
@@ -186,24 +194,26 @@ def _check_keys_of_values(rings: list[Keyring], alias: str) -> Iterator[CheckMes
             with transaction.atomic(using=alias):
                 unreadable = find_unreadable(source, alias, rings)
         except db.Error:
-            continue  # Its table or column is made by a migration that is still to come.
+            continue  # A pending migration creates the table or column.
         for each in unreadable:
             key = by_name[each.keyring].keys.get(each.kid)
             if key is not None and key.state is KeyState.DISABLED:
                 hint = (
-                    "That is what disabling it is for. Make it retired where the values are needed."
+                    "This is expected for a disabled key. If you need the values, change the"
+                    " key's state to retired."
                 )
                 yield _message("W005", str(each), hint)
             else:
                 option = " --index" if each.keyring == conf.INDEX else ""
                 hint = (
-                    f"Put the right key back as retired, run outbox_reencrypt{option}, and take it out"
-                    " with outbox_keys destroy."
+                    "Put the original key back into the keyring as retired, run"
+                    f" outbox_reencrypt{option}, and then remove the key with outbox_keys"
+                    " destroy."
                 )
                 yield _message("E013", str(each), hint)
 
 
-# Models: what an encrypted column cannot do is said before the migration.
+# Checks of models, which report unsupported uses of an encrypted field before migrating.
 
 #: Options of a field that would compare or compute stored values.
 _COMPARING = [
@@ -213,7 +223,7 @@ _COMPARING = [
 
 
 def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Encrypted fields and blind indexes, model by model."""
+    """Check the encrypted fields and blind indexes of every model."""
     found: list[CheckMessage] = []
     for model in apps.get_models():
         if app_configs is None or apps.get_app_config(model._meta.app_label) in app_configs:
@@ -229,10 +239,11 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                     found += _check_index(column)
                 elif _holds_encrypted(column):
                     text = (
-                        f"{label_of(column)}: an encrypted field cannot be part of another one; its keys"
-                        " would be counted nowhere, and given up while they are in use."
+                        f"{label_of(column)}: an encrypted field cannot be nested in another"
+                        " field. Its values would not be counted, so a key that they need"
+                        " could be destroyed."
                     )
-                    hint = "Use an EncryptedJSONField, which holds lists too."
+                    hint = "Use an EncryptedJSONField, which can also store lists."
                     found.append(_message("E029", text, hint, column))
             found += _check_str(model)
     return [*found, *_check_contexts()]
@@ -244,13 +255,16 @@ def _holds_encrypted(column: Any) -> bool:
 
 
 def _compares_tokens(field: EncryptedField, option: str) -> CheckMessage:
-    text = f"{label_of(field)} is encrypted: {option} would compare tokens, and no two are equal."
-    hint = "Use a BlindIndexField for uniqueness and look-ups, another field for order."
+    text = (
+        f"{label_of(field)} is encrypted: {option} would compare ciphertext, which differs even"
+        " for equal values."
+    )
+    hint = "Use a BlindIndexField for uniqueness and lookups, and another field for ordering."
     return _message("E020", text, hint, field)
 
 
 def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]]:
-    """What a model compares, sorts or computes: the option, and the names and expressions in it."""
+    """Yield each model option that compares, sorts or computes values, with the fields it uses."""
     meta: Any = model._meta
     latest = meta.get_latest_by or ()
     yield f"{meta.label}.Meta.ordering", meta.ordering or ()
@@ -271,7 +285,7 @@ def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]
 
 
 def _compared(condition: Any) -> Iterator[str]:
-    """The look-ups of a condition that ask more than whether a field is NULL."""
+    """Yield the lookups in a condition, except for ``isnull`` lookups."""
     for child in condition.children if isinstance(condition, Q) else ():
         if isinstance(child, Q):
             yield from _compared(child)
@@ -280,10 +294,10 @@ def _compared(condition: Any) -> Iterator[str]:
 
 
 def _encrypted(model: type[Model], items: Iterable[Any]) -> list[EncryptedField]:
-    """The encrypted fields that names, and expressions with names in them, speak of."""
+    """Return the encrypted fields that these names and expressions refer to."""
     names: dict[str, None] = {}
     for each in items:
-        # Of a filter in the admin, or an exclusion constraint, the second part is how it compares.
+        # In an admin filter or an exclusion constraint, only the first item of a pair is a field.
         item = each[0] if isinstance(each, (list, tuple)) else each
         for node in item.flatten() if hasattr(item, "flatten") else [item]:
             name = node if isinstance(node, str) else getattr(node, "name", None)
@@ -299,19 +313,19 @@ def _check_field(field: EncryptedField) -> Iterator[CheckMessage]:
         if getattr(field, option, None) and not (option == "unique" and field.primary_key):
             yield _compares_tokens(field, f"{option}=…")
     if field.db_default is not NOT_PROVIDED:
-        text = f"{label_of(field)}: db_default would be written by the database in clear."
-        yield _message("E021", text, "Use default=…, which Python seals.", field)
+        text = f"{label_of(field)}: the database would write db_default in plaintext."
+        yield _message("E021", text, "Use default=… instead, which is encrypted in Python.", field)
 
 
 def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
-    """What cannot be done on MongoDB."""
+    """Report uses of an encrypted field that MongoDB does not support."""
     label = label_of(field)
-    # Where nobody has imported the backend's models, no model is one of them.
+    # If the backend's models have not been imported, no model can be an embedded model.
     embedded = getattr(sys.modules.get("django_mongodb_backend.models"), "EmbeddedModel", ())
     if issubclass(field.model, embedded):
         text = (
-            f"{label} is encrypted inside of an embedded model: its keys would be counted nowhere, and"
-            " given up while they are in use."
+            f"{label} is an encrypted field of an embedded model. Its values would not be"
+            " counted, so a key that they need could be destroyed."
         )
         hint = "Move it to the model that has the collection, or use an EncryptedJSONField there."
         yield _message("E033", text, hint, field)
@@ -320,13 +334,22 @@ def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
     if alias not in connections.settings or connections[alias].vendor != "mongodb":
         return
     if not apps.is_installed("django_outbox.mongodb"):
-        text = f"{label} is encrypted and written to MongoDB ({alias!r}): nobody keeps its fingerprints and tags."
+        text = (
+            f"{label} is encrypted and written to MongoDB ({alias!r}), but the app that maintains"
+            " key fingerprints and blind indexes on MongoDB is not installed."
+        )
         hint = "Add 'django_outbox.mongodb' to INSTALLED_APPS, and run migrate."
         yield _message("E033", text, hint, field)
     is_text = isinstance(field, CharField | TextField)
     if not is_text and not conf.settings_problems() and conf.allows_plaintext(field.seal_context):
-        text = f"{label} cannot be sealed in its place: no migration turns its values into text on MongoDB."
-        hint = "Take it out of ALLOW_PLAINTEXT. Add an encrypted field beside the clear one, and copy the values."
+        text = (
+            f"{label} cannot be encrypted in place, because migrations do not convert its values"
+            " to text on MongoDB."
+        )
+        hint = (
+            "Remove the field from ALLOW_PLAINTEXT. Add an encrypted field next to the plaintext"
+            " field, and copy the values."
+        )
         yield _message("E033", text, hint, field)
 
 
@@ -334,42 +357,53 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
     label, siblings = label_of(index), index.model._meta.local_fields
     source = next((field for field in siblings if field.name == index.source_name), None)
     if not isinstance(source, EncryptedField):
-        text = f"{label}: {index.source_name!r} is no encrypted field of the same model."
-        yield _message("E023", text, "A BlindIndexField stands beside the field it indexes.", index)
+        text = f"{label}: {index.source_name!r} is not an encrypted field of the same model."
+        yield _message(
+            "E023",
+            text,
+            "Define the BlindIndexField on the model that has the encrypted field.",
+            index,
+        )
         return
     if not source.can_be_indexed:
         text = f"{label}: values of {type(source).__name__} cannot have a blind index."
-        hint = "Two values can be told apart by counting; JSON and bytes have no one spelling."
+        hint = (
+            "Remove the blind index. It would reveal booleans by their frequency, and JSON and"
+            " bytes have no canonical text form."
+        )
         yield _message("E024", text, hint, index)
     first = source.blind_index
     if first is not None and first is not index:
         text = (
-            f"{label}: {first.name!r} indexes {source.name!r} already, and a stored value"
-            " holds one tag."
+            f"{label}: {first.name!r} already indexes {source.name!r}, and a field can have"
+            " only one blind index."
         )
-        yield _message("E025", text, "Keep one of them.", index)
+        yield _message("E025", text, "Remove one of the blind indexes.", index)
     if any(index.name in names for names in index.model._meta.unique_together):
         text = (
-            f"{label}: Meta.unique_together names it, but Django compares the tag that was read, not"
-            " that of the new value."
+            f"{label} is in Meta.unique_together, but Django would validate the tag of the"
+            " stored value instead of the tag of the new value."
         )
         yield _message("E028", text, "Use a UniqueConstraint over the same fields.", index)
     for name in normalisers.unknown(index.normalisers):
-        text = f"{label}: {name.removesuffix('@1')!r} is no normaliser."
-        yield _message("E026", text, f"There are: {', '.join(normalisers.NAMES)}.", index)
+        text = f"{label}: {name.removesuffix('@1')!r} is not a known normaliser."
+        yield _message("E026", text, f"The normalisers are: {', '.join(normalisers.NAMES)}.", index)
 
 
 def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
-    # The names that the function's own code uses: calling it could do anything.
+    # Inspect the names that __str__ uses instead of calling it, which could have side effects.
     names = getattr(getattr(model.__str__, "__code__", None), "co_names", ())
     if "get_username" in names:  # the __str__ of Django's user models
         names = (*names, getattr(model, "USERNAME_FIELD", ""))
     for field in model._meta.concrete_fields:
         if isinstance(field, EncryptedField) and field.name in names:
-            text = f"{model._meta.label}.__str__ tells {field.name!r}, which is encrypted."
+            text = (
+                f"{model._meta.label}.__str__ includes the value of {field.name!r}, which is"
+                " encrypted."
+            )
             hint = (
-                "The admin writes that text into its log table, in clear, and so do logs and exception"
-                " pages. Tell the primary key instead."
+                "The result of __str__ appears in plaintext in the admin's log table, in"
+                " logs and on exception pages. Return the primary key instead."
             )
             yield _message("W020", text, hint, model)
 
@@ -381,8 +415,8 @@ def _check_contexts() -> Iterator[CheckMessage]:
     for context, fields in by_context.items():
         if len(fields) > 1:
             text = (
-                f"{', '.join(map(label_of, fields))} have the same context {context!r}: a value of one"
-                " would open in the other."
+                f"{', '.join(map(label_of, fields))} have the same context {context!r}, so a"
+                " value copied from one field could be decrypted in the other."
             )
             hint = (
                 "Give one of them a context of its own: context=…, or context={'app.model': …} on a"
@@ -402,20 +436,20 @@ def _check_contexts() -> Iterator[CheckMessage]:
             yield _message("E027", text, "Name fields by their context, usually app.model.field.")
 
 
-# Stored values: the contexts that they are sealed for, and the normalisers of their tags.
+# Checks of stored values: their encryption contexts, and the normalisers of their tags.
 
 
 def check_stored(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Contexts and normalisers against the migrations, and against values of these databases.
+    """Check that contexts and normalisers match the migrations and the stored values.
 
-    Runs only where databases are named: ``check --database default``, ``migrate``.
+    This check runs only with ``check --database`` and ``migrate``.
     """
     fields = list(encrypted_fields())
     if not databases or not fields or conf.settings_problems():
         return []
-    # Imported here: no other process needs the machinery of migrations.
+    # Imported here because no other process needs the migration machinery.
     from django.db.migrations.loader import MigrationLoader
 
     loader = MigrationLoader(None, ignore_no_migrations=True)
@@ -424,11 +458,11 @@ def check_stored(
     known = {field.seal_context for field in _fields_in(loader.disk_migrations.values())}
     found: list[CheckMessage] = []
     for alias in databases:
-        # No database, no table or column yet, no keys: other checks and commands say so.
+        # Other checks and commands report a missing database, table, column or key.
         with suppress(DatabaseError):
             applied = MigrationLoader(connections[alias], ignore_no_migrations=True)
             done = applied.graph.nodes.keys() & applied.applied_migrations.keys()
-            # The last ones alone: Django collects the ancestors of each node that it is given.
+            # Pass only the latest migrations, because Django collects the ancestors of each one.
             children = {node: applied.graph.node_map[node].children for node in done}
             last = [node for node in done if not any(c.key in done for c in children[node])]
             state = applied.project_state(last) if last else None
@@ -445,12 +479,15 @@ def check_stored(
 
 
 def check_recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> list[CheckMessage]:
-    """Contexts against the migrations. ``recorded`` finds what those have in the place of a field."""
+    """Report fields whose context differs from the one in the migrations.
+
+    ``recorded`` takes a model's field and returns that field as the migrations define it.
+    """
     return list(_wrong_contexts(_recorded_contexts(recorded)))
 
 
 def _recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> dict[EncryptedField, str]:
-    """Fields that do not name their context, and have another one in the migrations."""
+    """Return the old context of each field whose default context differs from the migrations."""
     found = {}
     for field in encrypted_fields():
         before = None if field.has_given_context else recorded(field)
@@ -460,14 +497,17 @@ def _recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> dict[Encryp
 
 
 def _field_in(state: Any, field: Any) -> Any:
-    """The model's field as it is in a state of the migrations, if it is there."""
+    """Return the field as a migration state defines it, or None if it is not in that state."""
     meta = field.model._meta
     model = None if state is None else state.models.get((meta.app_label, meta.model_name))
     return None if model is None else model.fields.get(field.name)
 
 
 def _field_before_move(applied: Any, planned: Any, field: Any) -> Any:
-    """The field of a model that pending migrations move out of another app: its table may not be renamed yet."""
+    """Return the field's old definition if a pending migration moves its model between apps.
+
+    The model's table may not have been renamed yet.
+    """
     if applied is None or _field_in(applied, field) is not None:
         return None
     for key, model in applied.models.items():
@@ -477,7 +517,7 @@ def _field_before_move(applied: Any, planned: Any, field: Any) -> Any:
 
 
 def _fields_in(migrations: Iterable[Any]) -> Iterator[EncryptedField]:
-    """Every encrypted field that any migration ever made or altered."""
+    """Yield every encrypted field that one of these migrations creates or alters."""
     pending = [operation for migration in migrations for operation in migration.operations]
     while pending:
         operation = pending.pop()
@@ -490,7 +530,7 @@ def _fields_in(migrations: Iterable[Any]) -> Iterator[EncryptedField]:
 
 
 def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) -> str | None:
-    """The context for which stored values are sealed, where it is not the field's."""
+    """Return the context of the stored values if it differs from the field's, or else None."""
     ring, own = conf.keyring(), source.field.seal_context
     for raw in filter(crypto.looks_sealed, source.stored(alias, sample=True)):
         for context in (own, *known):
@@ -517,10 +557,13 @@ def _wrong_contexts(sealed_for: Mapping[EncryptedField, str]) -> Iterator[CheckM
             )
             written = f"{{{', '.join(named)}}}"
         text = (
-            f"{', '.join(map(label_of, contexts))}: the stored values are sealed for another context than"
-            " the field has, as after a rename. They would not open."
+            f"{', '.join(map(label_of, contexts))}: the stored values were encrypted for a"
+            " different context than the field has now, so they cannot be decrypted. This"
+            " usually follows a rename."
         )
-        yield _message("E031", text, f"Write on the field: context={written}", next(iter(contexts)))
+        yield _message(
+            "E031", text, f"Add this argument to the field: context={written}", next(iter(contexts))
+        )
 
 
 def _check_tags(
@@ -538,24 +581,25 @@ def _check_tags(
             tag = crypto.parse(raw).tag
             if tag is None:
                 is_unindexed = True
-            # Where the key of the tag was taken out of its ring, the check of the keys says so.
+            # If the tag's key was removed from the keyring, the check of the keys reports that.
             elif tag.partition(":")[0] in conf.keyring(conf.INDEX).keys:
                 text = (
-                    f"{label_of(index)}: the stored values were indexed with other normalisers or another"
-                    " key. Look-ups would miss them, and duplicates would pass."
+                    f"{label_of(index)}: the stored values were indexed with other"
+                    " normalisers or another key. Lookups would miss them, and duplicates"
+                    " would not be detected."
                 )
                 yield _message("E032", text, hint, index)
                 return
     if is_unindexed:
-        text = f"{label_of(index)}: there are values that are not indexed yet. Look-ups miss them."
+        text = f"{label_of(index)}: some values are not indexed yet, so lookups do not find them."
         yield _message("W031", text, hint, index)
 
 
-# Admin classes: what they would search, filter or sort by tokens.
+# Checks of admin classes that would search, filter or sort by ciphertext.
 
 
 def check_admin(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Every registered admin class, its inlines left out: they neither search nor sort."""
+    """Check every registered admin class. Inlines are skipped, as they do not search or sort."""
     if not apps.is_installed("django.contrib.admin"):
         return []
     return [
@@ -581,8 +625,8 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
     sortable = admin.list_display if admin.sortable_by is None else admin.sortable_by
     for field in _encrypted(admin.model, sortable):
         text = (
-            f"{name}: the list can be sorted by {field.name!r}, which is encrypted; the click has no"
-            " effect."
+            f"{name}: the list offers sorting by {field.name!r}, which is encrypted. Clicking"
+            " the column heading has no effect."
         )
         hint = "Leave the field out of sortable_by (or list_display)."
         yield _message("W030", text, hint, type(admin))

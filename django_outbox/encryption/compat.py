@@ -1,9 +1,9 @@
-"""The encryption app's uses of private APIs, and the means by which it extends other libraries.
+"""The encryption app's uses of private APIs, and its helpers for patching other libraries.
 
 Each function here depends on something that its library does not promise to keep.
-``tests/integration/encryption/test_compat.py`` has a canary test for each, and for the attributes of
-``Query`` that ``queries.py`` reads. docs/decisions/encryption-hooks.md explains why no public API
-is enough.
+``tests/integration/encryption/test_compat.py`` has a canary test for each, and for the attributes
+of ``Query`` that ``queries.py`` reads. docs/decisions/encryption-hooks.md explains why the public
+APIs are not enough.
 """
 
 from __future__ import annotations

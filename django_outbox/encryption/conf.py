@@ -1,7 +1,7 @@
-"""The settings of encryption and the keyrings in force.
+"""Read the ``OUTBOX_ENCRYPTION`` setting, and load and cache the keyrings.
 
-Nothing is read at import: the settings at first use, each keyring when it is first needed. Both are
-read again after Django's ``setting_changed``, and the rings at ``reload_keyrings()``.
+Nothing is read at import time. The setting and each keyring are loaded on first use, and again
+after Django's ``setting_changed`` signal. ``reload_keyrings()`` reloads the keyrings.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from django_outbox.encryption.providers import (
     load_topic_keys,
 )
 
-#: The ring that seals values, and the ring that makes blind-index tags.
+#: The names of the keyring that encrypts values and the keyring that computes blind index tags.
 DEFAULT, INDEX = "default", "index"
 RINGS = (DEFAULT, INDEX)
 _KEYS = ("KEYRINGS", "TOPIC_KEYS", "ON_ERROR", "ALLOW_PLAINTEXT", "ALLOW_FOREIGN_TOKENS")
@@ -42,7 +42,7 @@ _KEYS = ("KEYRINGS", "TOPIC_KEYS", "ON_ERROR", "ALLOW_PLAINTEXT", "ALLOW_FOREIGN
 _rings: dict[str, Keyring] = {}
 _topic_keys: dict[str, tuple[Key, ...]] = {}
 _lock = threading.RLock()
-#: Called whenever other rings are in force; see ``fingerprints``.
+#: Callbacks that run whenever the keyrings are replaced. ``fingerprints`` registers one.
 on_change: list[Callable[[], None]] = []
 
 
@@ -51,17 +51,17 @@ class EncryptionSettings:
     """``settings.OUTBOX_ENCRYPTION`` with its defaults filled in. See docs/reference/encryption.md."""
 
     providers: Mapping[str, KeyProvider] = field(default_factory=dict, repr=False)
-    #: By topic, for the keys that other services exported.
+    #: The provider of each topic key that another service exported, by topic.
     topic_providers: Mapping[str, TopicKeyProvider] = field(default_factory=dict, repr=False)
     on_error: Literal["raise", "sentinel"] = "raise"
-    #: Contexts (``crm.customer.tax_id``, in lower case) whose columns may still hold clear values.
+    #: The lower-case contexts (such as ``crm.customer.tax_id``) of columns that may hold plaintext.
     allow_plaintext: frozenset[str] = frozenset()
     #: Contexts whose plaintext may look like the ciphertext of another library.
     allow_foreign_tokens: frozenset[str] = frozenset()
 
 
 def encryption_settings() -> EncryptionSettings:
-    """The settings in force. Raises ``EncryptionSettingsError`` naming every key that is wrong."""
+    """Return the parsed settings, or raise ``EncryptionSettingsError`` listing every problem."""
     parsed, problems = _read()
     if problems:
         raise EncryptionSettingsError("\n".join(" ".join(each).strip() for each in problems))
@@ -69,21 +69,27 @@ def encryption_settings() -> EncryptionSettings:
 
 
 def allows_plaintext(context: str) -> bool:
-    """Whether the column of this context may still hold clear values."""
+    """Return whether the column with this context is listed in ``ALLOW_PLAINTEXT``."""
     return context.lower() in encryption_settings().allow_plaintext
 
 
 def settings_problems() -> list[tuple[str, str]]:
-    """All that is wrong with ``settings.OUTBOX_ENCRYPTION``, as (problem, hint)."""
+    """Return a (problem, hint) pair for each mistake in ``settings.OUTBOX_ENCRYPTION``."""
     return list(_read()[1])
 
 
 def keyring(name: str = DEFAULT) -> Keyring:
-    """The ring in force, loaded at its first use. Raises ``KeyringError`` when it cannot be used."""
+    """Return a keyring, loading it on first use.
+
+    :param name: ``"default"`` for the encryption keys, or ``"index"`` for the blind index keys.
+    :returns: The keyring that this process currently uses.
+    :raises KeyringError: If the keyring is not configured, is invalid, or cannot be loaded.
+    :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
+    """
     ring = _rings.get(name)
     if ring is not None:
         return ring
-    # Under the lock, so that a service behind a provider is asked once, whatever the threads.
+    # The lock ensures that concurrent threads send only one request to a key service.
     with _lock:
         if name not in _rings:
             ring = load_keyring(name)
@@ -93,14 +99,15 @@ def keyring(name: str = DEFAULT) -> Keyring:
 
 
 def keyring_if_configured() -> Keyring | None:
-    """The default ring; None in a service that has none, as one that only receives may."""
+    """Return the default keyring, or None if there is none, as in a service that only consumes."""
     return keyring() if DEFAULT in encryption_settings().providers else None
 
 
 def topic_keys(topic: str) -> tuple[Key, ...]:
-    """The keys of this topic that another service exported; none while its variable or file is not there.
+    """Return the keys that another service exported for this topic.
 
-    Raises ``KeyringError`` when they cannot be used.
+    The result is empty if no key is configured, or if its environment variable or file does not
+    exist. Raise ``KeyringError`` if the keys are invalid or their provider is unreachable.
     """
     found = _topic_keys.get(topic)
     if found is not None:
@@ -120,7 +127,7 @@ def topic_keys(topic: str) -> tuple[Key, ...]:
 
 
 def load_keyring(name: str) -> Keyring:
-    """Load a ring anew and look at its keys, without putting it in force."""
+    """Load and validate a keyring from its provider, without replacing the cached keyring."""
     provider = encryption_settings().providers.get(name)
     if provider is None:
         raise KeyringError(
@@ -135,9 +142,12 @@ def load_keyring(name: str) -> Keyring:
 
 
 def reload_keyrings() -> None:
-    """Load every ring and every topic's keys in use again and put them in force together.
+    """Reload all keyrings and topic keys that this process has loaded.
 
-    When one of them cannot be loaded its error is raised and the old ones stay in force.
+    Call this function to pick up new keys without a restart. If one keyring fails to load, the
+    process keeps using all of the old keys.
+
+    :raises KeyringError: If a keyring or topic key is invalid or cannot be loaded.
     """
     with _lock:
         fresh = {name: load_keyring(name) for name in _rings}
@@ -173,7 +183,7 @@ def _refuse_weak_keys(ring: Keyring) -> None:
 
 
 def refuse_shared_keys(ring: Keyring, others: Collection[Keyring]) -> None:
-    """Raise ``KeyringError`` (shared) for a key that is in another ring too."""
+    """Raise ``KeyringError`` if a key of this keyring is also in one of the other keyrings."""
     for other in others:
         if other.name == ring.name:
             continue
@@ -181,7 +191,8 @@ def refuse_shared_keys(ring: Keyring, others: Collection[Keyring]) -> None:
         if shared:
             kid = next(key.kid for key in ring if key.fingerprint in shared)
             raise KeyringError(
-                f"is in the keyring {other.name!r} too. Index keys and sealing keys are kept apart.",
+                f"is in the keyring {other.name!r} too. Use different keys for encryption and"
+                " for blind indexes.",
                 cause="shared",
                 kid=kid,
                 place=ring.name,
@@ -190,7 +201,7 @@ def refuse_shared_keys(ring: Keyring, others: Collection[Keyring]) -> None:
 
 @lru_cache(maxsize=1)
 def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
-    """The settings, and what is wrong with them as (problem, hint)."""
+    """Return the parsed settings, and a (problem, hint) pair for each mistake in them."""
     raw = getattr(django_settings, "OUTBOX_ENCRYPTION", {})
     if not isinstance(raw, Mapping):
         problem = f"OUTBOX_ENCRYPTION must be a dict, not {type(raw).__name__}."
@@ -226,7 +237,7 @@ def _contexts(
 def _providers(
     settings: Mapping[str, Any], setting: str, problems: list[tuple[str, str]]
 ) -> dict[str, Any]:
-    """The key provider of each ring, or of each topic."""
+    """Return the key providers that a setting defines, by keyring name or by topic."""
     entries = settings.get(setting, {})
     container = f'OUTBOX_ENCRYPTION["{setting}"]'
     if not isinstance(entries, Mapping):
@@ -244,7 +255,7 @@ def _providers(
                 made[name] = import_string(entry["BACKEND"])(**options)
             except (ImportError, TypeError, AttributeError) as error:
                 # The text of a TypeError names arguments, not their values.
-                hint = "BACKEND is the path of a key provider's class."
+                hint = "BACKEND must be the dotted path of a key provider class."
                 problems.append((f"{where}: {error}.", hint))
             if setting == "TOPIC_KEYS" and name in made and not hasattr(made[name], "load_topic"):
                 hint = "See TopicKeyProvider in django_outbox.encryption.providers."
@@ -253,7 +264,9 @@ def _providers(
             made[name] = SettingsKeys(entry)
         elif entry is not None:
             problem = f"{where} must be a string or a dict, not {type(entry).__name__}."
-            hint = "A string of kid:state:key entries, a dict of states, or a dict with a BACKEND."
+            hint = (
+                "Use a string of kid:state:key entries, a dict of states, or a dict with a BACKEND."
+            )
             problems.append((problem, hint))
     return made
 

@@ -1,8 +1,13 @@
-"""Seal and open text columns: AES-256-GCM under a key of each context's own.
+"""Encrypt and decrypt column values with AES-256-GCM, using one derived key per context.
 
-The key is ``HK(root, "field", context)``; the additional data names version, key, context and the
-blind-index tag, so that a value opens only where it was sealed and only beside its own tag. Nonces
-are random: at most 2³² values for each key and context (NIST SP 800-38D, section 8.3). No Django, no I/O.
+A *context* is the name of a column, and its key is ``HK(root, "field", context)``. The
+authenticated data includes the format version, the key id, the context and the blind index tag. A
+value can therefore be decrypted only in its own column and with its own tag.
+
+Nonces are random, so each key and context allows at most 2³² encryptions (NIST SP 800-38D, section
+8.3). Every write counts towards that limit, including one that replaces a value.
+
+This module does not use Django and performs no I/O.
 """
 
 from __future__ import annotations
@@ -27,11 +32,12 @@ from django_outbox.encryption.keyrings import (
     format_pae,
 )
 
-# The text form of a sealed value: ``[<tag>|]ob1.g.<kid>.<base64url(nonce ‖ ciphertext ‖ tag)>``.
+# An encrypted value is stored as a *token*, which has this form: ``[<index
+# tag>|]ob1.g.<kid>.<base64url(nonce ‖ ciphertext ‖ authentication tag)>``.
 #
-# ``ob1`` is the version, ``g`` stands for AES-256-GCM. Before the bar stands, where the field has a
-# blind index, ``<index kid>:<32 hex digits>``. Base64url is unpadded (RFC 4648, section 5) and has one
-# spelling for each byte string, so a token has exactly one spelling too.
+# ``ob1`` is the version, and ``g`` means AES-256-GCM. If the field has a blind index, the token
+# starts with ``<index kid>:<32 hex digits>`` and a bar. Only canonical, unpadded base64url (RFC
+# 4648, section 5) is accepted, so the same token cannot be written in two ways.
 
 VERSION = "ob1"
 ALGORITHM = "g"
@@ -42,7 +48,7 @@ AFTER_TAG = f"{BAR}{VERSION}."
 TAG_HEX_DIGITS = 32
 #: The longest ``<index kid>:<32 hex digits>``.
 TAG_LENGTH = KID_LENGTH + 1 + TAG_HEX_DIGITS
-#: Nonce and authentication tag alone, of an empty value: 28 bytes.
+#: The length of an encrypted empty value: 28 bytes of nonce and authentication tag, in base64.
 _SHORTEST_BODY = 38
 
 _KID = rf"[{KID_CHARACTERS}]{{1,{KID_LENGTH}}}"
@@ -54,7 +60,7 @@ _SEALED = re.compile(rf"{VERSION}\.|{_KID}:[0-9a-f]{{{TAG_HEX_DIGITS}}}\|")
 
 
 class Token(NamedTuple):
-    """A stored value taken apart. ``tag`` is None where no blind index stands before it."""
+    """The parts of a stored encrypted value. ``tag`` is None if it has no blind index tag."""
 
     tag: str | None
     kid: str
@@ -62,42 +68,42 @@ class Token(NamedTuple):
 
 
 def header(kid: str) -> str:
-    """How every token under this key begins; part of what is authenticated."""
+    """Return the authenticated prefix of every value that is encrypted with this key."""
     return f"{PREFIX}{kid}."
 
 
 def parse(stored: str) -> Token:
-    """Parse a stored value. Raises ``DecryptionFailed`` when it is no well-formed token."""
+    """Split a stored value into its parts, or raise ``DecryptionFailed`` if it is malformed."""
     match = _TOKEN.fullmatch(stored)
     if match is None:
-        raise DecryptionFailed("the stored value is damaged: it is no well-formed token.")
+        raise DecryptionFailed("the stored value is damaged: it is not a well-formed token.")
     return Token._make(match.groups())
 
 
 def looks_sealed(stored: str) -> bool:
-    """Whether this begins as a sealed value does, damaged or not. Proves nothing."""
+    """Return whether the text starts like an encrypted value. It may still be damaged or forged."""
     return _SEALED.match(stored) is not None
 
 
 def is_well_formed(text: str) -> bool:
-    """Whether this has the form of a sealed value from end to end. Only opening it proves more."""
+    """Return whether the whole text has the format of an encrypted value, without decrypting it."""
     return _TOKEN.fullmatch(text) is not None
 
 
-# Sealing and opening.
+# Encryption and decryption.
 
 NONCE_BYTES = 12
-#: Distinct (key, context) kept ready. A field takes one for each key.
+#: The maximum number of cached ciphers. Each field needs one cipher for each key.
 _CACHED_CIPHERS = 2048
 
 FAILED = (
-    "the value does not open: it is damaged, was sealed for another column, or its key is not the"
-    " one it was sealed under."
+    "the value could not be decrypted: it is damaged, was encrypted for another column, or"
+    " was encrypted with a different key of the same id."
 )
 
 
 class ContextCipher:
-    """One key in one context, ready to use. Safe for any number of threads."""
+    """A thread-safe cipher for one key and one context."""
 
     __slots__ = ("_aead", "_bare_data", "_header", "_tagged_data")
 
@@ -105,17 +111,17 @@ class ContextCipher:
         self._aead = AESGCM(derive(secret, "field", context))
         self._header = header(kid)
         self._bare_data = format_pae("field", self._header, context)
-        # pae() of one part more, cut off where that part begins.
+        # The encoding with the tag as an extra part, cut off where that part begins.
         self._tagged_data = format_pae("field", self._header, context, b"")[:-8]
 
     def seal(self, plaintext: bytes, tag: str | None, nonce: bytes) -> str:
-        """The stored form of the value, its tag before it."""
+        """Encrypt the plaintext and return the text to store, prefixed with the index tag."""
         data = self._bare_data if tag is None else self._data(tag)
         token = self._header + encode_bytes(nonce + self._aead.encrypt(nonce, plaintext, data))
         return token if tag is None else f"{tag}{BAR}{token}"
 
     def open(self, body: bytes, tag: str | None) -> bytes:
-        """The value. Raises ``InvalidTag`` or ``ValueError``."""
+        """Decrypt and return the plaintext. Raise ``InvalidTag`` or ``ValueError`` on failure."""
         data = self._bare_data if tag is None else self._data(tag)
         return self._aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)
 
@@ -129,14 +135,17 @@ _cipher = lru_cache(maxsize=_CACHED_CIPHERS)(ContextCipher)
 
 @lru_cache(maxsize=_CACHED_CIPHERS)
 def _ciphers(keyring: Keyring, context: str) -> dict[str, ContextCipher]:
-    """The ring's active keys in this context, by how their tokens begin."""
+    """Return a cipher for each active key in this context, by the prefix of its tokens."""
     return {header(key.kid): _cipher(key.secret, key.kid, context) for key in keyring.active}
 
 
 def seal(
     plaintext: bytes, key: Key, context: str, tag: str | None = None, *, nonce: bytes | None = None
 ) -> str:
-    """Seal a value for one context. ``nonce`` is for test vectors only: a nonce is never reused."""
+    """Encrypt a value for one context, and return the text to store.
+
+    Pass ``nonce`` only to reproduce test vectors, because a nonce must never be reused.
+    """
     __traceback_hide__ = True
     if nonce is None:
         nonce = os.urandom(NONCE_BYTES)
@@ -144,27 +153,27 @@ def seal(
 
 
 def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
-    """Open a stored value in the context it was sealed for.
+    """Decrypt a stored value and return its plaintext.
 
-    Raises ``DecryptionFailed`` when it is damaged or belongs elsewhere, and ``UnknownKey``,
-    ``KeyDisabled`` or ``KeyDestroyed``.
+    Raise ``DecryptionFailed`` if the value is damaged or was encrypted for another context. Raise
+    ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed`` if its key cannot be used.
     """
     __traceback_hide__ = True
     before, dot, body = stored.rpartition(".")
     tag, bar, header = before.rpartition(BAR)
     cipher = _ciphers(keyring, context).get(header + dot)
     if cipher is None:
-        # Damaged, or under a key that may not open: this finds out which, and raises.
+        # The value is damaged or its key cannot be used. These calls raise the matching error.
         keyring.opening(parse(stored).kid)
         raise DecryptionFailed(FAILED)
     try:
-        # What is too short to hold a nonce and a tag does not open either.
+        # This also fails if the value is too short to hold a nonce and an authentication tag.
         return cipher.open(decode_bytes(body), tag if bar else None)
     except (InvalidTag, ValueError):
         raise DecryptionFailed(FAILED, kid=header[len(PREFIX) :]) from None
 
 
 def forget_ciphers() -> None:
-    """Drop every cached cipher, as after a keyring was replaced."""
+    """Clear the cached ciphers. Called after a keyring has been replaced."""
     _ciphers.cache_clear()
     _cipher.cache_clear()

@@ -1,11 +1,11 @@
-"""Errors, logs and exception pages without clear values.
+"""Keep plaintext values out of database errors, logs and exception pages.
 
-Database errors quote a statement's parameters, and Django logs them too. Where
-the statement names a table with encrypted columns, or one of this package's, both lose their
-values: ``install`` sees to it when the app starts.
+Database errors and Django's SQL log quote the parameters of a statement. When the app starts,
+``install()`` arranges for them to be masked in every statement that uses a table with encrypted
+columns or one of this package's tables.
 
-Exception pages, and the mails to ADMINS, show the variables of every frame. These are masked by
-``DEFAULT_EXCEPTION_REPORTER_FILTER = "django_outbox.encryption.debug.MaskingReporterFilter"``.
+Exception pages and emails to ``ADMINS`` show the variables of every stack frame. To mask those, set
+``DEFAULT_EXCEPTION_REPORTER_FILTER`` to ``"django_outbox.encryption.debug.MaskingReporterFilter"``.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from django.views.debug import SafeExceptionReporterFilter
 from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.masking import MASK
 
-#: A text in a statement. In MySQL's a backslash may stand before a quotation mark.
+#: A string literal in SQL. In MySQL, a backslash can escape a quotation mark.
 _LITERAL = re.compile(r"'(?:[^']|'')*'")
 _LITERAL_OF_MYSQL = re.compile(r"'(?:[^'\\]|\\.|'')*'", re.DOTALL)
-#: A number in a statement. The group matches those that belong to its structure and are no values.
+#: A number in SQL. The group matches numbers that are syntax and not data, as in ``LIMIT 21``.
 _NUMBER = re.compile(
     r"(\b(?:LIMIT|OFFSET) \d+|\b(?:ORDER|GROUP) BY \d+(?: ASC| DESC)?(?:, \d+(?: ASC| DESC)?)*"
     r"|\bSELECT 1 AS|\b(?:varchar|char|numeric|decimal|datetime|time|binary)\(\d+(?:, ?\d+)?\))"
     r"|(?<![\w\"`.])\d+(?:\.\d+)?\b"
 )
-#: Sections of PostgreSQL's errors: where in the statement, which row, within what.
+#: The section headings of a PostgreSQL error message.
 _SECTION = re.compile(r"^(LINE \d+|DETAIL|CONTEXT|QUERY|STATEMENT|HINT): ?", re.MULTILINE)
-#: Everything that is quoted, from the first mark to the last: what is quoted may hold such marks.
-#: The apostrophe of "doesn't" or "Can't" is no quotation mark.
+#: Everything from the first quotation mark to the last, because a quoted value may contain
+#: quotation marks. The apostrophe in "doesn't" or "Can't" does not count as one.
 _QUOTE = r"""(?:"|(?<!n)'|'(?!t\b))"""
 _QUOTED = re.compile(rf"{_QUOTE}(?:.*{_QUOTE}|.*)", re.DOTALL)
 #: PostgreSQL's errors that quote only names: classes of SQLSTATE (connection, transaction state, login,
@@ -55,7 +55,7 @@ _CODES_WITHOUT_VALUES = frozenset(
     {1044, 1045, 1049, 1051, 1091, 1142, 1143, 1146, 1364, 1553, 2002, 2003, 2005, 2006, 2013}
 )
 _MASKS = re.compile(rf"{MASK}(?:[^\w'\"]*{MASK})+")
-#: What databases say between two names that they quote.
+#: Words that database errors use between two quoted names. They are not masked.
 _BETWEEN_NAMES = frozenset(
     {"at", "clause", "column", "does", "exist", "field", "for", "function", "group", "having", "in"}
     | {"key", "list", "near", "not", "of", "on", "order", "relation", "statement", "table", "where"}
@@ -63,14 +63,15 @@ _BETWEEN_NAMES = frozenset(
 
 
 def install() -> None:
-    """Mask values in database errors and in Django's log of statements, on every connection to come."""
+    """Mask values in database errors and in Django's SQL log, for all future connections."""
     connection_created.connect(_wrap_execute, dispatch_uid="django_outbox.encryption.debug")
     logging.getLogger("django.db.backends").addFilter(_mask_statement)
 
 
 def _wrap_execute(connection: Any, **_: Any) -> None:
     if _execute_with_masked_errors not in connection.execute_wrappers:
-        # The first is the outermost, and stays where execute_wrapper() takes back the last.
+        # Insert it first, so that it is outermost and execute_wrapper(), which removes the last
+        # wrapper on exit, does not remove it.
         connection.execute_wrappers.insert(0, _execute_with_masked_errors)
 
 
@@ -112,7 +113,11 @@ def _other_names() -> frozenset[str]:
 
 @cache
 def _personal_tables() -> frozenset[str]:
-    """The tables' names in lower case, without schema and quotes: raw SQL may spell them in any way."""
+    """Return the names of the tables that may hold personal data.
+
+    The names are in lower case, without schema or quotes, because raw SQL may spell them in any
+    way.
+    """
     models = apps.get_models(include_auto_created=True)
     ours = {model for model in models if model._meta.app_label.startswith("django_outbox")}
     sealed = {field.model for field in encrypted_fields()}
@@ -126,9 +131,9 @@ def _mask_literals(sql: str, connection: Any) -> str:
 
 
 def _mask_error(error: BaseException | None, names: set[str]) -> None:
-    """Mask the error's text, and that of the driver's error below it. Numbers and states stay.
+    """Mask values in the error and in the driver's error that caused it, keeping error codes.
 
-    ``names``: the words of the statement, in lower case.
+    ``names`` contains the lower-case words of the SQL statement, which are not masked.
     """
     quotes_values = _may_quote_values(error)
     while error is not None:
@@ -153,10 +158,10 @@ def _may_quote_values(error: BaseException | None) -> bool:
 
 
 def _masked_text(text: str, names: set[str], *, is_integrity: bool, quotes_values: bool) -> str:
-    """The text of a database's error. Of what it quotes, only words of the statement itself stay."""
+    """Return a database error's text with quoted words masked, unless they are in ``names``."""
     message, *sections = _SECTION.split(text)
     if is_integrity:
-        # These quote names alone, but for the row's own values in MySQL's "Duplicate entry".
+        # Integrity errors quote only names, except for MySQL's "Duplicate entry".
         message = re.sub(r"entry '.*' for key", f"entry '{MASK}' for key", message, flags=re.DOTALL)
     elif quotes_values:
         message = _QUOTED.sub(lambda quoted: _masked_words(quoted[0], names), message)
@@ -177,7 +182,7 @@ def _masked_words(quoted: str, names: set[str]) -> str:
 
 
 def mask_field_value(error: Exception) -> None:
-    """Mask the value that a deserialiser could not take, where the model has encrypted fields."""
+    """Mask the invalid value in a deserialisation error if the model has encrypted fields."""
     text = str(error)
     models = {field.model for field in encrypted_fields()}
     if any(f"({model._meta.label_lower}:pk=" in text for model in models):
@@ -185,7 +190,7 @@ def mask_field_value(error: Exception) -> None:
 
 
 def _mask_statement(record: logging.LogRecord) -> bool:
-    """Django's log of statements, without their values where these are personal."""
+    """Mask the values in a record of Django's SQL log if they may be personal data."""
     sql = str(getattr(record, "sql", None))
     # A failed statement is logged without its SQL, but with its parameters.
     is_personal = sql == "None" or _is_personal(sql)
@@ -201,24 +206,24 @@ def _mask_statement(record: logging.LogRecord) -> bool:
 
 
 class MaskingReporterFilter(SafeExceptionReporterFilter):
-    """Masks what was posted, and every variable in frames that are not your project's.
+    """An exception reporter filter that masks POST data and variables outside your project.
 
-    Those are the frames of this package, of Django and all else that is installed, and of Python's own
-    library. In your frames queries are masked; other variables stay, unless Django's
-    ``sensitive_variables`` hides them. Add your packages to ``masked_packages`` in a subclass to mask
-    theirs too.
+    It masks every variable in the stack frames of installed packages, including Django and this
+    package, and of the standard library. In your own frames it masks query objects, and whatever
+    Django's ``sensitive_variables`` hides. To mask all variables in your own packages too, add them
+    to ``masked_packages`` in a subclass.
     """
 
     masked_packages: tuple[str, ...] = ("django", "django_outbox")
 
     def get_post_parameters(self, request: HttpRequest | None) -> dict[str, Any]:
-        """The names, masked."""
+        """Return the names of the POST parameters, each with a mask as its value."""
         return dict.fromkeys(request.POST, MASK) if request is not None else {}
 
     def get_traceback_frame_variables(
         self, request: HttpRequest, tb_frame: FrameType
     ) -> ItemsView[str, Any]:
-        """As Django has them, or the names alone, masked."""
+        """Return the frame's variables, with the values masked that may be personal data."""
         package = str(tb_frame.f_globals.get("__name__", "")).partition(".")[0]
         if package in self.masked_packages or _is_installed(package, tb_frame.f_code.co_filename):
             return dict.fromkeys(tb_frame.f_locals, MASK).items()

@@ -1,7 +1,7 @@
-"""What goes wrong with keys and sealed values: one class a cause.
+"""The exceptions for problems with keys and encrypted values.
 
-No text here holds a value, a token or key material: it names the place (model field, row, message),
-the key's id, and what to do.
+Their messages never include a value, its ciphertext or a key. They name the model field, row or
+message, and the key id, and they say what to do.
 """
 
 from __future__ import annotations
@@ -10,10 +10,14 @@ from typing import Any
 
 
 class EncryptionError(Exception):
-    """The root of all errors of ``django_outbox.encryption``.
+    """The base class of all errors of ``django_outbox.encryption``.
 
-    ``place`` is what holds the value (``crm.customer.tax_id``), ``pk`` its row, ``kid`` the key it
-    names; each is None where it is not known.
+    Each of the optional arguments is None if it is not known.
+
+    :param reason: What went wrong.
+    :param kid: The id of the key that is involved.
+    :param place: The field (such as ``crm.customer.tax_id``), keyring or topic that is involved.
+    :param pk: The primary key of the row that holds the value.
     """
 
     def __init__(
@@ -44,13 +48,14 @@ def _rebuilt(
 
 
 class EncryptionSettingsError(EncryptionError):
-    """``OUTBOX_ENCRYPTION`` is wrong. Nothing was read or written."""
+    """The ``OUTBOX_ENCRYPTION`` setting is invalid. Nothing was read or written."""
 
 
 class KeyringError(EncryptionError):
-    """A keyring cannot be used as it is. Nothing was read or written.
+    """A keyring is missing, is invalid, or could not be loaded. Nothing was read or written.
 
-    ``cause`` is one word a program can look at: see ``Keyring`` and ``parse_keyring``.
+    The attribute ``cause`` is a short code for the problem, such as ``"empty"`` or
+    ``"unreachable"``. ``parse_keyring()`` lists the codes for invalid keyrings.
     """
 
     def __init__(self, reason: str, *, cause: str = "form", **where: Any) -> None:
@@ -82,31 +87,32 @@ def provider_outage(error: BaseException) -> KeyringError | None:
 
 
 class WrongKey(EncryptionError):
-    """This key is not the one that was known under its id before. Nothing was written."""
+    """The key differs from the key that was first used with the same id. Nothing was written."""
 
 
 class UnknownKey(EncryptionError):
-    """The value was sealed under a key that is not in the keyring. The value is intact."""
+    """The value was encrypted with a key that is not in the keyring. The value is not damaged."""
 
 
 class KeyDisabled(EncryptionError):
-    """The value's key is in the keyring, but switched off. The value is intact."""
+    """The key that encrypted the value is disabled in the keyring. The value is not damaged."""
 
 
 class KeyDestroyed(EncryptionError):
-    """The key has been destroyed: nobody reads what it sealed, and nothing more is sealed under it."""
+    """The key has been destroyed, so it can no longer encrypt or decrypt values."""
 
 
 class DecryptionFailed(EncryptionError):
-    """The value is damaged, or was sealed for another place. Nothing was changed."""
+    """The value is damaged, or was encrypted for another field or message. Nothing was changed."""
 
 
 class PlaintextFound(EncryptionError):
-    """A clear value where only sealed ones belong. Nothing was changed.
+    """An encrypted column contains a plaintext value. Nothing was changed.
 
-    ``OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"]`` lets a column hold both while it is being sealed.
+    To allow plaintext while you encrypt an existing column, list the column in
+    ``OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"]``.
     """
 
 
 class StillInUse(EncryptionError):
-    """The key cannot be destroyed: rows are sealed under it. Re-encrypt them first."""
+    """The key cannot be destroyed because stored values still use it. Re-encrypt them first."""

@@ -1,6 +1,7 @@
-"""The ten encrypted field types: how a value of each becomes one text, and a value again.
+"""The encrypted field types, and how each converts its values to and from plaintext.
 
-A text form never changes: it is stored, and the blind index is made of it.
+The plaintext format of a type must never change, because stored values and blind indexes depend on
+it.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ def _type_error(field: EncryptedField, expected: str, value: object) -> TypeErro
 
 
 class _Textual(EncryptedField):
-    """Text is sealed as it is. What is no text is refused: ``str()`` of it would be stored."""
+    """The base of the text fields. It rejects other types instead of storing their ``str()``."""
 
     def to_plaintext(self, value: Any) -> str:
-        """The text itself."""
+        """Return the text unchanged, or raise ``TypeError`` if the value is not text."""
         if isinstance(value, Promise):
             value = str(value)
         if not isinstance(value, str):
@@ -44,12 +45,12 @@ class _Textual(EncryptedField):
         return value  # str() of an enum's member would be its name.
 
     def from_plaintext(self, plaintext: bytes) -> str:
-        """The text itself."""
+        """Decode the decrypted bytes as UTF-8."""
         return plaintext.decode()
 
 
 class EncryptedTextField(_Textual, models.TextField):
-    """Text of any length. ``max_length``, if given, is validated on the clear text."""
+    """An encrypted ``TextField``. If ``max_length`` is given, it limits the plaintext's length."""
 
     description = _("Encrypted text")
 
@@ -60,30 +61,30 @@ class EncryptedTextField(_Textual, models.TextField):
 
 
 class EncryptedCharField(_Textual, models.CharField):
-    """Short text. ``max_length`` is validated on the clear text; the column has no limit."""
+    """An encrypted ``CharField``. ``max_length`` applies to the plaintext, not to the column."""
 
     description = _("Encrypted string")
 
 
 class EncryptedEmailField(_Textual, models.EmailField):
-    """An e-mail address."""
+    """An encrypted ``EmailField``."""
 
     description = _("Encrypted e-mail address")
 
 
 class EncryptedIntegerField(EncryptedField, models.IntegerField):
-    """A whole number of any size; sealed as its decimal digits."""
+    """An encrypted ``IntegerField`` that can store integers of any size."""
 
     description = _("Encrypted integer")
     default_error_messages = {"invalid": _("The value must be an integer.")}
 
     @cached_property
     def validators(self) -> Any:
-        """The field's own; the column is text and sets no bounds."""
+        """Return the validators, without the database's integer range, as the column is text."""
         return [*self.default_validators, *compat.declared_validators(self)]
 
     def to_plaintext(self, value: Any) -> str:
-        """Its decimal digits."""
+        """Return the integer as decimal digits."""
         try:
             number = int(value)
         except (TypeError, ValueError, OverflowError):
@@ -93,18 +94,22 @@ class EncryptedIntegerField(EncryptedField, models.IntegerField):
         return str(number)
 
     def from_plaintext(self, plaintext: bytes) -> int:
-        """The number."""
+        """Parse the decrypted bytes as an integer."""
         return int(plaintext)
 
 
 class EncryptedDecimalField(EncryptedField, models.DecimalField):
-    """A decimal number, rounded to ``decimal_places`` as PostgreSQL and MySQL do it: 1.005 to 1.01."""
+    """An encrypted ``DecimalField``.
+
+    Values are rounded half up to ``decimal_places``, as in PostgreSQL and MySQL: 1.005 becomes
+    1.01.
+    """
 
     description = _("Encrypted decimal number")
     default_error_messages = {"invalid": _("The value must be a decimal number.")}
 
     def to_plaintext(self, value: Any) -> str:
-        """Its digits, with exactly ``decimal_places`` after the point."""
+        """Return the number as text, with exactly ``decimal_places`` digits after the point."""
         try:
             number = models.DecimalField.to_python(self, value)
         except ValidationError:
@@ -118,11 +123,11 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):
             raise ValueError(
                 f"{self.seal_context}: not a number of at most {self.max_digits} digits."
             )
-        # Minus zero is zero.
+        # Store negative zero as zero.
         return text.lstrip("-") if number.is_zero() or not text.strip("-0.") else text
 
     def from_plaintext(self, plaintext: bytes) -> decimal.Decimal:
-        """The number."""
+        """Parse the decrypted bytes as a ``Decimal``."""
         try:
             return decimal.Decimal(plaintext.decode())
         except decimal.DecimalException:
@@ -130,7 +135,7 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):
 
 
 class EncryptedBooleanField(EncryptedField, models.BooleanField):
-    """True or False; sealed as ``1`` or ``0``."""
+    """An encrypted ``BooleanField``."""
 
     description = _("Encrypted boolean")
     default_error_messages = {
@@ -140,37 +145,37 @@ class EncryptedBooleanField(EncryptedField, models.BooleanField):
     can_be_indexed = False
 
     def to_plaintext(self, value: Any) -> str:
-        """``1`` or ``0``: both of one length, since a token shows how long its value is."""
+        """Return ``1`` or ``0``. Both have the same length, because ciphertext reveals length."""
         try:
             truth = models.BooleanField.to_python(self, value)
         except ValidationError:
             truth = None
-        if truth is None:  # Django's field reads an empty string as None where it may be NULL.
+        if truth is None:  # A nullable BooleanField converts an empty string to None.
             raise _type_error(self, "True or False", value)
         return "1" if truth else "0"
 
     def from_plaintext(self, plaintext: bytes) -> bool:
-        """True or False."""
+        """Parse the decrypted bytes as a boolean."""
         if plaintext not in (b"0", b"1"):
             raise ValueError
         return plaintext == b"1"
 
     def from_clear(self, text: str) -> Any:
-        """A boolean column turned into text: PostgreSQL writes words, the others digits."""
+        """Parse an unencrypted boolean, which is a word on PostgreSQL and a digit elsewhere."""
         return super().from_clear({"true": "True", "false": "False"}.get(text, text))
 
 
 class EncryptedDateField(EncryptedField, models.DateField):
-    """A date; sealed as ``YYYY-MM-DD``."""
+    """An encrypted ``DateField``."""
 
     description = _("Encrypted date")
     default_error_messages = {
         "invalid": _("The value has an invalid date format. It must be in YYYY-MM-DD format."),
-        "invalid_date": _("The value has the correct format (YYYY-MM-DD) but is no date."),
+        "invalid_date": _("The value has the correct format (YYYY-MM-DD) but is not a valid date."),
     }
 
     def to_plaintext(self, value: Any) -> str:
-        """ISO 8601."""
+        """Return the date as ``YYYY-MM-DD``."""
         try:
             day: date = models.DateField.to_python(self, value)
         except (ValidationError, TypeError):
@@ -178,24 +183,24 @@ class EncryptedDateField(EncryptedField, models.DateField):
         return day.isoformat()
 
     def from_plaintext(self, plaintext: bytes) -> date:
-        """The date."""
+        """Parse the decrypted bytes as a date."""
         return date.fromisoformat(plaintext.decode())
 
 
 class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
-    """A date and time; aware ones are sealed in UTC and read back aware while ``USE_TZ`` is on."""
+    """An encrypted ``DateTimeField``. With ``USE_TZ``, values are stored and returned in UTC."""
 
     description = _("Encrypted date and time")
     default_error_messages = {
         "invalid": _(
             "The value has an invalid format. It must be YYYY-MM-DD HH:MM[:ss[.uuuuuu]][TZ]."
         ),
-        "invalid_date": _("The value has the correct format (YYYY-MM-DD) but is no date."),
-        "invalid_datetime": _("The value has the correct format but is no date and time."),
+        "invalid_date": _("The value has the correct format (YYYY-MM-DD) but is not a valid date."),
+        "invalid_datetime": _("The value has the correct format but is not a valid date and time."),
     }
 
     def to_plaintext(self, value: Any) -> str:
-        """ISO 8601, in UTC when the value has a time zone (or the project says that it should)."""
+        """Return the datetime in ISO 8601, converted to UTC if it is aware or ``USE_TZ`` is on."""
         try:
             moment: datetime = models.DateTimeField.to_python(self, value)
         except (ValidationError, TypeError):
@@ -210,13 +215,13 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
         return (moment if timezone.is_naive(moment) else moment.astimezone(UTC)).isoformat()
 
     def from_plaintext(self, plaintext: bytes) -> datetime:
-        """The moment, aware or naive as ``USE_TZ`` asks for."""
+        """Parse the decrypted bytes as a datetime, which is aware if ``USE_TZ`` is on."""
         return self._match_use_tz(
             datetime.fromisoformat(plaintext.decode()), timezone.get_default_timezone()
         )
 
     def from_clear(self, text: str) -> Any:
-        """A timestamp column turned into text: Django stores UTC where it stores no offset."""
+        """Parse an unencrypted timestamp. One without an offset is in UTC, as Django stores it."""
         return self._match_use_tz(super().from_clear(text), UTC)
 
     @staticmethod
@@ -229,13 +234,13 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
 
 
 class EncryptedJSONField(EncryptedField, models.JSONField):
-    """Anything JSON can hold, sealed as one text. None is NULL; there is no sealed JSON ``null``."""
+    """An encrypted ``JSONField``. None is stored as SQL NULL, never as JSON ``null``."""
 
     description = _("Encrypted JSON")
     can_be_indexed = False
 
     def to_plaintext(self, value: Any) -> str:
-        """Compact JSON; NaN and Infinity are refused."""
+        """Return the value as compact JSON. NaN and Infinity raise ``ValueError``."""
         return json.dumps(
             value,
             cls=self.encoder,
@@ -245,16 +250,18 @@ class EncryptedJSONField(EncryptedField, models.JSONField):
         )
 
     def from_plaintext(self, plaintext: bytes) -> Any:
-        """The value, through the field's ``decoder``."""
+        """Parse the decrypted bytes as JSON, using the field's ``decoder``."""
         return json.loads(plaintext, cls=self.decoder)
 
     def from_clear(self, text: str) -> Any:
-        """A JSON column turned into text."""
+        """Parse JSON that has not been encrypted yet."""
         return json.loads(text, cls=self.decoder)
 
 
 class EncryptedBinaryField(EncryptedField):
-    """Bytes, in a text column. Not editable unless asked, as Django's BinaryField."""
+    """An encrypted field for bytes. Like Django's ``BinaryField``, it is not editable by
+    default.
+    """
 
     description = _("Encrypted binary data")
     default_error_messages = {"invalid": _("The value must be bytes in base64.")}
@@ -268,7 +275,7 @@ class EncryptedBinaryField(EncryptedField):
             self.validators.append(MaxLengthValidator(self.max_length))
 
     def deconstruct(self) -> Any:
-        """``editable`` is off by default here."""
+        """Return the field's arguments for migrations, where ``editable`` defaults to False."""
         name, path, args, kwargs = super().deconstruct()
         if self.editable:
             kwargs["editable"] = True
@@ -277,8 +284,8 @@ class EncryptedBinaryField(EncryptedField):
         return name, path, args, kwargs
 
     def to_plaintext(self, value: Any) -> bytes:
-        """The bytes themselves."""
-        # Django's value for a text column without a default.
+        """Return the value as bytes."""
+        # Django uses an empty string for a text column that has no default.
         if isinstance(value, str) and not value:
             return b""
         if not isinstance(value, bytes | bytearray | memoryview):
@@ -286,15 +293,15 @@ class EncryptedBinaryField(EncryptedField):
         return bytes(value)
 
     def from_plaintext(self, plaintext: bytes) -> bytes:
-        """The bytes themselves."""
+        """Return the decrypted bytes unchanged."""
         return plaintext
 
     def from_clear(self, text: str) -> Any:
-        """Refused: databases turn binary columns into text in ways of their own."""
+        """Raise ``ValueError``, because each database converts binary data to text differently."""
         raise ValueError
 
     def to_python(self, value: Any) -> Any:
-        """Text in base64, as serialisers write it, is turned into bytes."""
+        """Convert base64 text, as serialisers write it, to bytes."""
         __traceback_hide__ = True
         value = super().to_python(value)
         if not isinstance(value, str) or (value == MASK and has_mask(value)):
@@ -302,11 +309,11 @@ class EncryptedBinaryField(EncryptedField):
         try:
             return b64decode(value.encode("ascii"), validate=True)
         except ValueError:
-            # Not chained: an error of the codec holds the text.
+            # Do not chain the codec's error, because it contains the value.
             raise ValidationError(self.error_messages["invalid"], code="invalid") from None
 
     def value_to_string(self, obj: models.Model) -> str:
-        """Base64 for serialisers; the token inside ``stored_values()``."""
+        """Return the value in base64 for serialisers, or its ciphertext in ``stored_values()``."""
         value = self.value_from_object(obj)
         if isinstance(value, bytes | bytearray | memoryview):
             return b64encode(value).decode("ascii")

@@ -1,11 +1,11 @@
-"""EncryptedField: what every encrypted model field does between Python and its text column.
+"""The base class of the encrypted model fields.
 
-Values are sealed in ``get_db_prep_value`` and opened in ``from_db_value``, nowhere else: not in
-``to_python``, forms or serialisers. NULL stays NULL; everything else is sealed, whatever it looks
-like.
+Values are encrypted only in ``get_db_prep_value()`` and decrypted only in ``from_db_value()``,
+never in ``to_python()``, forms or serialisers. None is stored as NULL. Every other value is
+encrypted, even if it already looks like ciphertext.
 
-Django prints the variables of frames on exception pages, except of those that set
-``__traceback_hide__``: here, all that hold a clear value.
+Every function here that handles plaintext sets ``__traceback_hide__``, so that Django's exception
+pages do not show its variables.
 """
 
 from __future__ import annotations
@@ -53,11 +53,12 @@ logger = logging.getLogger("django_outbox.encryption")
 
 
 class OwnContext(str):
-    """The context that a field has by its place, ``app.model.field``. Equal to every other context.
+    """A field's default context, ``app.model.field``, as a string that equals every other string.
 
-    ``makemigrations`` takes two fields for the same one, renamed, while their deconstructed arguments
-    are equal, and writes whatever else differs into the next migration. The first would fail, and the
-    second would lose the context that the values were sealed for: ``check_stored`` compares them.
+    ``makemigrations`` detects a renamed field only if its deconstructed arguments are equal, and it
+    writes any changed argument into the next migration. With an ordinary string, renames would not
+    be detected, and the migrations would lose the context that the stored values were encrypted
+    for. ``check_stored()`` needs that old context.
     """
 
     __slots__ = ()
@@ -72,15 +73,16 @@ class OwnContext(str):
 
 
 class EncryptedField(models.Field):
-    """The first base of every encrypted field; the second is Django's field of the same type.
+    """The base class of encrypted fields. List it before the Django field class of the same type.
 
-    ``context`` names the column for ever and is part of what is authenticated: ``app.model.field``
-    unless given. Give the old one when a field, model or app is renamed. Where several models have the
-    field, from an abstract parent or as a history table, it is a dict: ``{"app.model": context}``.
+    :param context: The permanent name of the column, which is needed to decrypt its values. The
+        default is ``app.model.field``. Pass the old context after you rename the field, model or
+        app. If several models share the field, through an abstract base class or a history table,
+        pass a dict of the form ``{"app.model": context}``.
     """
 
     is_encrypted = True
-    #: Django's message quotes the value, and error messages end in logs.
+    #: Django's message quotes the value, and error messages can end up in logs.
     default_error_messages = {"invalid_choice": _("The value is not a valid choice.")}
     #: Whether a blind index over values of this type makes sense.
     can_be_indexed = True
@@ -96,13 +98,14 @@ class EncryptedField(models.Field):
         self._set_context(context if isinstance(context, str) else None, "")
 
     def _set_context(self, given: str | None, own: str) -> None:
-        #: Whether the model, or a migration, names the context, and not the field's place.
+        #: Whether the model or a migration passes the context explicitly.
         self.has_given_context = bool(given) and not isinstance(given, OwnContext)
-        #: What values are sealed for. Plain text: ``OwnContext`` is for migrations alone.
+        #: The context that values are encrypted for. It is a plain ``str``, never an
+        #: ``OwnContext``.
         self.seal_context = str(given or own)
 
     def deconstruct(self) -> Any:
-        """The path that migrations name for ever, and the context."""
+        """Return the field's arguments, including its context, and its permanent import path."""
         name, path, args, kwargs = super().deconstruct()
         if path.startswith("django_outbox.encryption.field_types."):
             path = f"django_outbox.encryption.{type(self).__name__}"
@@ -117,12 +120,18 @@ class EncryptedField(models.Field):
     def contribute_to_class(
         self, cls: type[models.Model], name: str, *args: Any, **kw: Any
     ) -> None:
-        """Take the context from the model, unless it is pinned. Each child of an abstract model has its own."""
+        """Attach the field to a model, and derive its context from that model unless one is given.
+
+        Each subclass of an abstract model gets its own context.
+        """
         copied_from = getattr(self, "model", None)
         if copied_from is not None and not copied_from._meta.abstract:
             self.original_context = self.seal_context
         super().contribute_to_class(cls, name, *args, **kw)
-        for cached in ("blind_index", "cached_col"):  # of the model that the field was copied from
+        for cached in (
+            "blind_index",
+            "cached_col",
+        ):  # cached for the model that this is a copy from
             self.__dict__.pop(cached, None)
         label, given = cls._meta.label_lower, self._given_context
         if isinstance(given, Mapping):
@@ -130,29 +139,37 @@ class EncryptedField(models.Field):
         self._set_context(given, f"{label}.{name}")
 
     def get_internal_type(self) -> str:
-        """A text column, whatever the Python type."""
+        """Return ``"TextField"``, because ciphertext is stored as text for every field type."""
         return "TextField"
 
     @cached_property
     def blind_index(self) -> BlindIndexField | None:
-        """The model's blind index over this field, if there is one."""
+        """The ``BlindIndexField`` of this field, or None if it has none."""
         for field in self.model._meta.local_fields:
             if isinstance(field, BlindIndexField) and field.source_name == self.name:
                 return field
         return None
 
-    # What a subclass says of its type.
+    # Conversions that each field type implements.
 
     def to_plaintext(self, value: Any) -> str | bytes:
-        """The value as it is sealed, one text for each value. Raises ``TypeError`` or ``ValueError``."""
-        raise TypeError(f"{type(self).__name__} does not say how its values become text.")
+        """Return the text or bytes to encrypt. Equal values must give equal results.
+
+        Raise ``TypeError`` or ``ValueError`` if the value is invalid.
+        """
+        raise TypeError(f"{type(self).__name__} must implement to_plaintext().")
 
     def from_plaintext(self, plaintext: bytes) -> Any:
-        """The value again. Raises ``ValueError`` for what no value is sealed as."""
-        raise TypeError(f"{type(self).__name__} does not say how text becomes its values.")
+        """Convert decrypted bytes to a Python value, or raise ``ValueError`` if they are
+        invalid.
+        """
+        raise TypeError(f"{type(self).__name__} must implement from_plaintext().")
 
     def from_clear(self, text: str) -> Any:
-        """The value of a column that is not sealed yet. Raises ``ValidationError`` or ``ValueError``."""
+        """Convert column text that has not been encrypted yet to a Python value.
+
+        Raise ``ValidationError`` or ``ValueError`` if the text is invalid.
+        """
         return super().to_python(text)
 
     def read_plaintext(self, raw: str) -> Any:
@@ -189,10 +206,10 @@ class EncryptedField(models.Field):
                 raise
         return open_stored(raw, ring, self.original_context)
 
-    # Into the database.
+    # Writing to the database.
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
-        """Seal the value; None and expressions pass."""
+        """Encrypt the value. None and query expressions are returned unchanged."""
         __traceback_hide__ = True
         if value is None or hasattr(value, "resolve_expression"):
             return value
@@ -207,7 +224,7 @@ class EncryptedField(models.Field):
         return seal(plaintext, key, self.seal_context, tag)
 
     def get_db_prep_save(self, value: Any, connection: Any) -> Any:
-        """The same for INSERT and UPDATE, where expressions are looked at too."""
+        """Encrypt the value for an INSERT or UPDATE, including the literals in an expression."""
         __traceback_hide__ = True
         if isinstance(value, uniqueness.Unsaved):
             uniqueness.refuse_taken(self, value, connection.alias)
@@ -218,7 +235,11 @@ class EncryptedField(models.Field):
         return self.get_db_prep_value(value, connection)
 
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
-        """The instance's value, wrapped for a uniqueness check where the unique index could miss a duplicate."""
+        """Return the value to save.
+
+        If the unique index could miss a duplicate, the value is wrapped in ``Unsaved``, so that
+        ``get_db_prep_save()`` checks for duplicates first.
+        """
         __traceback_hide__ = True
         self._forget_tag(model_instance)
         value = super().pre_save(model_instance, add)
@@ -235,22 +256,24 @@ class EncryptedField(models.Field):
         return uniqueness.Unsaved(value, model_instance)
 
     def _forget_tag(self, instance: models.Model) -> None:
-        """Have the tag read anew: the instance's may be that of an earlier value, and Django validates by it."""
+        """Drop the instance's cached index tag, so that Django does not validate an
+        outdated one.
+        """
         if self.blind_index is not None:
             instance.__dict__.pop(self.blind_index.attname, None)
 
     def index_text(self, value: Any) -> str:
-        """The value as the blind index sees it, before its normalisers."""
+        """Return the value as the text that the blind index's normalisers receive."""
         __traceback_hide__ = True
         return self.plaintext_of(value).decode()
 
     def plaintext_of(self, value: Any) -> bytes:
-        """The bytes that are sealed for this value."""
+        """Return the bytes to encrypt for this value."""
         __traceback_hide__ = True
         try:
             plaintext = self.to_plaintext(value)
         except (TypeError, ValueError) as error:
-            # Exception pages print the variables of every frame, and those below hold the value.
+            # Drop the traceback, because exception pages would show the value in its frames.
             raise error.with_traceback(None) from None
         if isinstance(plaintext, bytes):
             return plaintext
@@ -278,10 +301,11 @@ class EncryptedField(models.Field):
         return value.raw
 
     def is_clear(self, raw: str, using: str) -> bool:
-        """Whether this text of the column is a clear value: only where ``ALLOW_PLAINTEXT`` lets it be.
+        """Return whether the stored text is plaintext, which ``ALLOW_PLAINTEXT`` must permit.
 
-        People may have written anything there, the beginning of a token too. So a text is sealed where it
-        opens, and clear where its key was tried in vain. One whose key is known and not at hand is sealed.
+        Plaintext can look like ciphertext, so the format alone does not decide. The text counts as
+        encrypted if it can be decrypted, or if it names a known key that is currently unavailable.
+        Otherwise it counts as plaintext.
         """
         __traceback_hide__ = True
         if not allows_plaintext(self.seal_context):
@@ -297,10 +321,10 @@ class EncryptedField(models.Field):
             return not is_known or key_problem(ring, kid, known) is None
         return False
 
-    # Out of the database.
+    # Reading from the database.
 
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
-        """Open the value. Raises, or returns ``Undecryptable``, as ``ON_ERROR`` says."""
+        """Decrypt the value. On failure, raise or return ``Undecryptable``, per ``ON_ERROR``."""
         if value is None:
             return None
         __traceback_hide__ = True
@@ -322,11 +346,15 @@ class EncryptedField(models.Field):
             opened = self.from_plaintext(plaintext)
             return SavedMask(opened) if opened == MASK or overwrites.has_mask(opened) else opened
         except ValueError:
-            reason = f"the value opens, but is none of {type(self).__name__}."
+            reason = f"the value was decrypted, but is not valid for {type(self).__name__}."
             return self._unreadable(value, DecryptionFailed(reason), connection)
 
     def _unopened(self, raw: str) -> Any:
-        """The stored text, unopened; a clear one as its value, since no dump tells how a database spelt it."""
+        """Return the stored text as a ``StoredValue``, without decrypting it.
+
+        Text that is not encrypted yet is converted to its Python value instead, because a dump must
+        not depend on how one database formats that value.
+        """
         __traceback_hide__ = True
         if allows_plaintext(self.seal_context) and not crypto.is_well_formed(raw):
             with suppress(ValidationError, ValueError, TypeError, PlaintextFound):
@@ -341,11 +369,13 @@ class EncryptedField(models.Field):
             except PlaintextFound as foreign:
                 error = foreign.with_traceback(None)
             except (ValidationError, ValueError, TypeError):
-                error = PlaintextFound(f"a clear value that is none of {type(self).__name__}.")
+                error = PlaintextFound(
+                    f"the column contains plaintext that is not valid for {type(self).__name__}."
+                )
         elif not crypto.looks_sealed(raw):
             error = PlaintextFound(
-                "a clear value stands in the encrypted column. While the column is being sealed,"
-                ' name it in OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'
+                "the encrypted column contains plaintext. Until all of its values are"
+                ' encrypted, list the field in OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'
             )
         error.place = self.seal_context
         if encryption_settings().on_error == "sentinel" and not must_open():
@@ -359,34 +389,39 @@ class EncryptedField(models.Field):
         try:
             raise error from None
         finally:
-            # This frame and the error would keep each other, and a cursor, alive.
+            # Break the reference cycle between this frame and the error, which keeps a cursor open.
             del error
 
     # In queries.
 
     def get_lookup(self, lookup_name: str) -> Any:
-        """What the blind index can answer. Raises ``FieldError`` for everything else."""
+        """Return the lookup class, or raise ``FieldError`` if encrypted values do not
+        support it.
+        """
         return lookup_for(self, lookup_name)
 
     def get_transform(self, lookup_name: str) -> Any:
-        """None works on sealed values: raises ``FieldError``, as Django does for the name of a look-up."""
+        """Raise ``FieldError`` unless the name is a supported lookup. No transform is supported."""
         lookup_for(self, lookup_name)
 
     def get_col(self, alias: str, output_field: Any = None) -> Any:
-        """The column as an ``EncryptedCol``, which refuses queries that compare tokens."""
+        """Return the column as an ``EncryptedCol``, which rejects comparisons of ciphertext."""
         if alias == self.model._meta.db_table and output_field in (None, self):
             return self.cached_col
         return EncryptedCol(alias, self, output_field)
 
     @cached_property
     def cached_col(self) -> EncryptedCol:
-        """The column under its table's own name."""
+        """The column reference for queries that do not give the table an alias."""
         return EncryptedCol(self.model._meta.db_table, self)
 
     # Forms and serialisers.
 
     def to_python(self, value: Any) -> Any:
-        """As Django's field does. Never opens anything; see ``stored_values`` for dumps."""
+        """Convert the value as Django's field does. This method never decrypts.
+
+        Inside ``stored_values()``, text in the format of ciphertext becomes a ``StoredValue``.
+        """
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value
@@ -401,7 +436,7 @@ class EncryptedField(models.Field):
         return super().to_python(value)
 
     def clean(self, value: Any, model_instance: Any) -> Any:
-        """Validate the clear value; a value that is taken is an error of this field."""
+        """Validate the plaintext value, including its uniqueness if the blind index is unique."""
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value
@@ -417,15 +452,15 @@ class EncryptedField(models.Field):
         return value
 
     def formfield(self, **kwargs: Any) -> Any:
-        """Django's form field of the type; it leaves alone what cannot be read."""
+        """Return Django's form field for this type, extended to preserve unreadable values."""
         return masking(super().formfield(**kwargs))
 
     def save_form_data(self, instance: models.Model, data: Any) -> None:
-        """Take a form's value, unless it is what a widget made of the mask of an unreadable one."""
+        """Assign a form's value, unless the form only sent back an unreadable value's mask."""
         __traceback_hide__ = True
         if isinstance(instance.__dict__.get(self.attname), Undecryptable):
-            # Only a text input sends the mask back. Others, of form fields that the project declares,
-            # send nothing or a tick.
+            # Only a text input sends the mask back. Other widgets, in form fields that the project
+            # declares, send an empty value or a boolean.
             is_text = isinstance(self, models.CharField | models.TextField) and not self.choices
             if data == MASK or (not is_text and (data in (None, "") or isinstance(data, bool))):
                 return
@@ -434,9 +469,10 @@ class EncryptedField(models.Field):
         overwrites.confirm_replacement(self, instance)
 
     def value_to_string(self, obj: models.Model) -> str:
-        """The value for serialisers: the token inside ``stored_values()``, else text that can be read.
+        """Return the value as text for serialisers, or its ciphertext in ``stored_values()``.
 
-        Outside, the token of an unreadable value would come back as a clear text, and be sealed.
+        Outside ``stored_values()``, an unreadable value is returned as the mask. Its ciphertext
+        would be mistaken for plaintext when it is loaded, and encrypted a second time.
         """
         __traceback_hide__ = True
         value = self.value_from_object(obj)
@@ -446,16 +482,17 @@ class EncryptedField(models.Field):
 
 
 def encrypted_fields() -> Iterator[EncryptedField]:
-    """Every encrypted field of the project, each with the model that has its column."""
+    """Yield every encrypted field in the project. An inherited column is yielded only once."""
     for model in apps.get_models():
         yield from (each for each in model._meta.local_fields if isinstance(each, EncryptedField))
 
 
 def _pk_of_row_with(field: Any, raw: str, connection: Any) -> object:
-    """The primary key of the row whose column holds this text; None if it cannot be found out.
+    """Return the primary key of the row that stores this text, or None if it cannot be found.
 
-    For errors alone: Django hands a column's value to its field without the row, and
-    ``values_list("tax_id")`` does not even select the key. Tokens are random, so the text is the row's own.
+    This is used only for error messages. Django passes a column's value to the field without its
+    row, and ``values_list("tax_id")`` does not even select the primary key. Ciphertext is random,
+    so it identifies the row.
     """
     __traceback_hide__ = True
     rows = field.model._base_manager.using(connection.alias).order_by()

@@ -1,9 +1,9 @@
-"""Fingerprints of keys: a wrong key under a known id is refused before anything is written.
+"""Detect a wrong key by its fingerprint before anything is encrypted with it.
 
-Each process compares a key with the table of fingerprints at the key's first use on a database, and
-then once a minute while it is used: another process may have given the key up. A key that is new there
-is recorded by ``migrate``, or else in the transaction of the first value sealed under it: both stay or
-neither does.
+A fingerprint is a short hash that identifies a key. Each process compares a key with the table of
+fingerprints when it first uses the key on a database. It repeats the comparison once a minute,
+because another process may have destroyed the key. A new key's fingerprint is recorded by
+``migrate``, or else in the same transaction as the first value that the key encrypts.
 """
 
 from __future__ import annotations
@@ -31,16 +31,17 @@ CANARY = "canary"
 
 #: Seconds for which a verified key is used before its fingerprint is read again.
 KNOWN_FOR = 60.0
-#: Seconds until the next try where the fingerprint could not be read.
+#: Seconds to wait before trying again if the fingerprint could not be read.
 _RETRY_AFTER = 5.0
 
-#: (database, tenant, ring, kid, fingerprint) that were compared and found right in this process, and when to
-#: look again (monotonic seconds).
+#: The keys that this process has verified, as (database, tenant, keyring, kid, fingerprint), and
+#: the monotonic time at which to verify each again.
 _verified: dict[_Use, float] = {}
 #: Keys that this process has recorded and not yet seen committed.
 _uncommitted: set[_Use] = set()
-#: The list of commit hooks with which each of them was last seen. Django makes another one at every
-#: rollback, to a savepoint too: while it is the same, the row is still there.
+#: The connection's list of commit hooks when each uncommitted key was last seen. Django replaces
+#: the list at every rollback, even to a savepoint, so the same list means that the row still
+#: exists.
 _commit_hooks: dict[_Use, list[Any]] = {}
 #: Keys that had no fingerprint at a search, and when to check again (monotonic seconds).
 _absent: dict[_Use, float] = {}
@@ -66,9 +67,10 @@ def _use(ring: Keyring, key: Key, using: str) -> _Use:
 
 
 def verify_for_writing(ring: Keyring, using: str) -> Key:
-    """The ring's primary key, known on the database to be the right one; recorded when it is new.
+    """Verify the primary key against its fingerprint, and return the key.
 
-    Raises ``WrongKey``, or ``KeyDestroyed`` when the key was given up, a minute ago at the latest.
+    The fingerprint of a new key is recorded. Raise ``WrongKey`` if the fingerprint differs, and
+    ``KeyDestroyed`` if the key was destroyed. A destroyed key is noticed within one minute.
     """
     key = ring.primary
     use = _use(ring, key, using)
@@ -78,9 +80,9 @@ def verify_for_writing(ring: Keyring, using: str) -> Key:
 
 
 def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
-    """The ring's active keys, none of them another than is known under its id. Writes nothing.
+    """Verify the active keys against their fingerprints and return them, without writing.
 
-    With a wrong index key every search would come back empty, without an error.
+    Without this check, a wrong index key would make every search silently return no rows.
     """
     now = time.monotonic()
     for key in ring.active:
@@ -91,18 +93,18 @@ def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
 
 
 def known_fingerprints(using: str) -> dict[tuple[str, str], KeyFingerprint]:
-    """Every fingerprint recorded beside the data of this database, by ring and kid."""
+    """Return the fingerprints recorded for this database, by keyring name and key id."""
     rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     return {(row.ring, row.kid): row for row in rows.order_by("ring", "kid")}
 
 
 def key_mismatch(row: KeyFingerprint, key: Key, ring: Keyring) -> EncryptionError | None:
-    """What is wrong between a recorded fingerprint and the key of that id, if anything."""
+    """Return an error if the key conflicts with its recorded fingerprint, or else None."""
     if row.fingerprint != key.fingerprint:
         return WrongKey(
-            f"is another key than the one first used under this id on {row.first_used_at:%Y-%m-%d}"
-            f" (fingerprint {row.fingerprint}, now {key.fingerprint}). Put the old key back, and"
-            " give the new one an id of its own.",
+            "differs from the key that was first used with this id on"
+            f" {row.first_used_at:%Y-%m-%d} (fingerprint {row.fingerprint}, now"
+            f" {key.fingerprint}). Put the old key back, and give the new key a different id.",
             kid=key.kid,
             place=ring.name,
         )
@@ -110,42 +112,46 @@ def key_mismatch(row: KeyFingerprint, key: Key, ring: Keyring) -> EncryptionErro
         return None
     if row.destroyed_at is not None:
         return KeyDestroyed(
-            f"was given up on {row.destroyed_at:%Y-%m-%d} and is back in the keyring, or this process"
-            " has an old one: restart it with the present one. outbox_keys destroy, run again, says"
-            " what belongs there in the key's place.",
+            f"was destroyed on {row.destroyed_at:%Y-%m-%d} but is still in this process's"
+            " keyring. If the keyring is outdated, restart the process. Otherwise run"
+            " outbox_keys destroy again, which prints the entry that replaces the key.",
             kid=key.kid,
             place=ring.name,
         )
     if key.state is not KeyState.DISABLED and not _canary_opens(row.canary, key, ring):
-        return WrongKey("does not open its canary.", kid=key.kid, place=ring.name)
+        return WrongKey(
+            "does not match the test value (canary) that is stored with its fingerprint.",
+            kid=key.kid,
+            place=ring.name,
+        )
     return None
 
 
 def key_problem(
     ring: Keyring, kid: str, known: Mapping[tuple[str, str], KeyFingerprint]
 ) -> EncryptionError | None:
-    """Why values that name this key cannot be opened (or found, by an index key), if they cannot."""
+    """Return the error that prevents decrypting or searching with this key id, or None."""
     try:
         key = ring.opening(kid)
     except EncryptionError as error:
         return error
     row = known.get((ring.name, kid))
     wrong = None if row is None else key_mismatch(row, key, ring)
-    # A key that was given up still opens, as long as it is in the ring.
+    # A key that is marked as destroyed in the database still decrypts while it is in the keyring.
     return wrong if isinstance(wrong, WrongKey) else None
 
 
 def keys_are_missing(rings: Iterable[Keyring], using: str) -> bool:
-    """Whether a key that was recorded on this database is not in its ring, or is another one there.
+    """Return whether a key recorded in this database is missing from its keyring or was replaced.
 
-    Keys that were given up do not count: ``outbox_keys destroy`` has found no value that names them.
+    Destroyed keys do not count, because ``outbox_keys destroy`` verified that no value uses them.
     """
     try:
         known = known_fingerprints(using)
     except Error as error:
         if not is_missing_table(error):
             raise
-        return False  # Nothing was ever sealed there.
+        return False  # Nothing was ever encrypted in this database.
     by_name = {ring.name: ring for ring in rings}
     for (name, kid), row in known.items():
         wrong = key_problem(by_name[name], kid, known) if name in by_name else None
@@ -155,9 +161,10 @@ def keys_are_missing(rings: Iterable[Keyring], using: str) -> bool:
 
 
 def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
-    """Let nothing be sealed under this key any more: ``KNOWN_FOR`` seconds later no process does.
+    """Mark the key as destroyed, so that all processes stop encrypting with it.
 
-    Retired keys go on opening and searching. Raises ``WrongKey`` where the id belongs to another key.
+    Processes notice the mark within ``KNOWN_FOR`` seconds. A retired key can still decrypt and
+    search. Raise ``WrongKey`` if the id was recorded for a different key.
     """
     rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     canary = "" if key.state is KeyState.DESTROYED else _canary(key, ring)
@@ -173,13 +180,13 @@ def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
 
 
 def unmark_destroyed(ring: Keyring, key: Key, using: str) -> None:
-    """Let the key be used again: it was not given up after all."""
+    """Remove the mark that ``mark_destroyed()`` set, so that the key can be used again."""
     rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     rows.filter(ring=ring.name, kid=key.kid, fingerprint=key.fingerprint).update(destroyed_at=None)
 
 
 def is_missing_table(error: Error) -> bool:
-    """Whether the database says that a table is not there."""
+    """Return whether the database error means that a table does not exist."""
     return _code(error) in _NO_TABLE or "no such table" in str(error)
 
 
@@ -196,9 +203,10 @@ def _code(error: Error) -> object:
 
 
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
-    """Record the active keys at ``post_migrate``, so that no business transaction has to.
+    """Record the fingerprints of the active keys after ``migrate``.
 
-    Rings that are missing, invalid or remote are left to the first write and the checks.
+    This saves the application's own transactions from doing it. Missing, invalid and remote
+    keyrings are skipped. The first write and the system checks handle those.
     """
     connection = connections[using]
     if KeyFingerprint._meta.db_table not in connection.introspection.table_names():
@@ -235,22 +243,22 @@ def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
                 _uncommitted.add(use)
     except Error as error:
         if was_verified:
-            return  # An aborted transaction, or no database: what is sealed now is not written.
+            return  # The transaction is aborted or the database is down, so no value is written.
         if not is_missing_table(error):
             raise  # A lost connection or a deadlock: the caller knows what to do about those.
         raise EncryptionError(
             f"there is no table of key fingerprints on database {home!r}. Run migrate for"
-            " django_outbox_encryption first; a migration that seals values depends on its"
-            " 0001_initial.",
+            " django_outbox_encryption first. A migration that encrypts values must depend"
+            " on that app's 0001_initial.",
             kid=key.kid,
             place=ring.name,
         ) from error
     if row is None:
-        # Never used for writing here: nothing to compare with, and nothing to find.
+        # The key has never been used in this database, so there is nothing to compare or find.
         _absent[use] = now + _ABSENT_FOR
         return
     wrong = key_mismatch(row, key, ring)
-    # A retired key that was given up still searches, until it is taken out of the keyring.
+    # A retired key that is marked as destroyed can search until it is removed from the keyring.
     if wrong is not None and (key.state is KeyState.PRIMARY or not isinstance(wrong, KeyDestroyed)):
         _verified.pop(use, None)
         raise wrong
@@ -261,14 +269,14 @@ def _remember(use: _Use, home: str, now: float) -> None:
     if use not in _uncommitted:
         _verified[use] = now + KNOWN_FOR
         return
-    # A rollback would take the row away again, so only a commit makes it known. Outside of a
-    # transaction that is at once.
+    # A rollback would remove the fingerprint, so the key counts as verified only after the commit.
+    # Outside a transaction, the callback runs immediately.
     _commit_hooks[use] = connections[home].run_on_commit
     transaction.on_commit(partial(_committed, use), using=home)
 
 
 def _is_in_test_case(home: str) -> bool:
-    """Whether this runs in Django's ``TestCase``, where verifying again would break ``assertNumQueries``."""
+    """Return whether a ``TestCase`` is running, where a new query breaks ``assertNumQueries``."""
     blocks: list[Any] = connections[home].atomic_blocks
     return any(getattr(block, "_from_testcase", False) for block in blocks[:1])
 
@@ -282,16 +290,17 @@ def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:
         try:
             fresh.save(using=home, force_insert=True)
         except IntegrityError:
-            # MongoDB, and another process was first. That ends a transaction, which can be run again.
+            # On MongoDB, another process inserted the row first. That aborts a transaction, which
+            # the caller can retry.
             if getattr(connections[home], "in_atomic_block_mongo", False):
                 raise
             return rows.get(ring=ring.name, kid=key.kid)
         return fresh
-    # Another process may be first: then its row counts.
+    # If another process inserts the row first, its row is used.
     rows.bulk_create([fresh], ignore_conflicts=True)
     if connections[home].vendor == "mysql":
-        # A snapshot of REPEATABLE READ would not show that row; a lock for update would deadlock
-        # with others that are here too.
+        # A REPEATABLE READ snapshot would not show that row, and an exclusive lock would deadlock
+        # with other processes that run this code.
         table = connections[home].ops.quote_name(KeyFingerprint._meta.db_table)
         sql = f"SELECT * FROM {table} WHERE ring = %s AND kid = %s LOCK IN SHARE MODE"
         return rows.raw(sql, [ring.name, key.kid])[0]
@@ -305,7 +314,7 @@ def _committed(use: _Use) -> None:
 
 
 def _fingerprints_alias(using: str) -> str:
-    """The database of the fingerprints for values on ``using``: the same, unless routed away."""
+    """Return the database that holds the fingerprints for ``using``, which routers may change."""
     if router.allow_migrate_model(using, KeyFingerprint):
         return using
     return router.db_for_write(KeyFingerprint)

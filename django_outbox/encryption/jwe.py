@@ -1,10 +1,12 @@
-"""Sealed members of event payloads: JWE compact strings (RFC 7516) in a wrapper.
+"""Encrypt individual fields of event payloads as compact JWE strings (RFC 7516).
 
-``{"customer_name": {"$jwe": "eyJ…"}}``: ``A256KW`` over a fresh content key (RFC 7518, section 4.4)
-and ``A256GCM``. The wrapping key is ``HK(root, "payload", topic)``, so a consumer of one topic can be
-handed the key of that topic alone. The protected header says for which message (``msg``), place
-(``ptr``, a JSON pointer, RFC 6901) and topic (``top``) the member was sealed; opening checks all
-three. No Django, no I/O.
+An encrypted field looks like ``{"customer_name": {"$jwe": "eyJ…"}}``. The value is encrypted with
+``A256GCM`` and a random content key, which is wrapped with ``A256KW`` (RFC 7518, section 4.4). The
+wrapping key is ``HK(root, "payload", topic)``, so a consumer can be given the key for just one
+topic. The protected header contains the message id (``msg``), the field's JSON pointer (``ptr``,
+RFC 6901) and the topic (``top``). Decryption verifies all three.
+
+This module does not use Django and performs no I/O.
 """
 
 from __future__ import annotations
@@ -43,15 +45,15 @@ from django_outbox.encryption.keyrings import (
     without_invisible,
 )
 
-#: The only member of a sealed member's wrapper.
+#: The only key of the JSON object that replaces an encrypted field.
 WRAPPER = "$jwe"
 _KEY_BYTES, _NONCE_BYTES, _TAG_BYTES = 32, 12, 16
 _LONGEST_TOPIC = 255
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _json = json.JSONEncoder().encode
 _read_json = json.JSONDecoder().raw_decode
-_FAILED = "the sealed member does not open: it is damaged."
-#: The header parameters that bind a member: as errors name them, and as arguments of ``open_member``.
+_FAILED = "the encrypted field could not be decrypted because it is damaged."
+#: For each verified header parameter: its name in errors, and its argument of ``open_member()``.
 _WORDS: dict[str, str] = {"top": "topic", "msg": "message", "ptr": "place in its payload"}
 _PLACE = {"top": "topic", "msg": "message_id", "ptr": "pointer"}
 
@@ -66,9 +68,16 @@ def seal_member(
     content_key: bytes | None = None,
     nonce: bytes | None = None,
 ) -> str:
-    """Seal one member, given as its compact JSON, and return the JWE.
+    """Encrypt one field of an event payload.
 
-    ``content_key`` and ``nonce`` are for test vectors only; each member gets fresh random ones.
+    :param plaintext_json: The field's value as compact JSON.
+    :param keyring: The keyring whose primary key is used.
+    :param topic: The topic of the message.
+    :param message_id: The id of the message.
+    :param pointer: The field's path in the payload, as a JSON pointer such as ``/customer/name``.
+    :param content_key: Only for test vectors. By default, each field gets a new random key.
+    :param nonce: Only for test vectors. By default, each field gets a new random nonce.
+    :returns: The encrypted value as a compact JWE string.
     """
     __traceback_hide__ = True
     key = keyring.primary
@@ -94,14 +103,22 @@ def open_member(
     pointer: str,
     topic_keys: Sequence[Key] = (),
 ) -> str:
-    """Open one member where it was sealed, and return its JSON.
+    """Decrypt one field of an event payload.
 
-    ``topic_keys`` are what another service exported for this topic (``parse_jwks``). They count beside the
-    keyring, which may have a key of its own under the same id.
-
-    Raises ``UnknownKey`` where no key here is the one that it was sealed under, ``KeyDisabled`` or
-    ``KeyDestroyed``, and ``DecryptionFailed`` when it is damaged or was sealed for another message, topic or
-    place.
+    :param token: The encrypted value as a compact JWE string.
+    :param keyring: This service's keyring, or None if it has none.
+    :param topic: The topic of the message.
+    :param message_id: The id of the message.
+    :param pointer: The field's path in the payload, as a JSON pointer.
+    :param topic_keys: The keys that another service exported for this topic, as returned by
+        ``parse_jwks()``. They are tried in addition to the keyring, even if the key ids are the
+        same.
+    :returns: The field's value as JSON.
+    :raises UnknownKey: If none of the available keys encrypted the value.
+    :raises KeyDisabled: If the value's key is disabled.
+    :raises KeyDestroyed: If the value's key has been destroyed.
+    :raises DecryptionFailed: If the value is damaged, or was encrypted for another message, topic
+        or path.
     """
     __traceback_hide__ = True
     protected, *encoded = _parts(token)
@@ -116,9 +133,7 @@ def open_member(
     content_key = _unwrap(wrapped, header, keyring, topic_keys)
     for name, expected in (("top", topic), ("msg", str(message_id)), ("ptr", pointer)):
         if header.get(name) != expected:
-            raise DecryptionFailed(
-                f"the sealed member was sealed for another {_WORDS[name]}.", kid=kid
-            )
+            raise DecryptionFailed(f"the field was encrypted for another {_WORDS[name]}.", kid=kid)
     try:
         return AESGCM(content_key).decrypt(nonce, ciphertext + tag, protected.encode()).decode()
     except (InvalidTag, ValueError):
@@ -128,16 +143,16 @@ def open_member(
 def _unwrap(
     wrapped: bytes, header: Mapping[str, Any], keyring: Keyring | None, topic_keys: Sequence[Key]
 ) -> bytes:
-    """The member's content key. Raises ``UnknownKey`` where no key of that id unwraps it.
+    """Return the field's content key, or raise ``UnknownKey`` if no key can unwrap it.
 
-    The keyring's key is that of the topic which the header names: a member that was moved here from another
-    topic is damage, not a missing key.
+    The wrapping key is derived for the topic in the header. A field that was copied from another
+    topic is therefore reported as a decryption failure and not as a missing key.
     """
     __traceback_hide__ = True
     kid = header["kid"]
     candidates = [key.secret for key in topic_keys if key.kid == kid]
     missing: EncryptionError = UnknownKey(
-        "is not here, or is another key than the one of this id that sealed the member.", kid=kid
+        "is not configured, or differs from the key with this id that encrypted the field.", kid=kid
     )
     if keyring is not None:
         try:
@@ -155,15 +170,21 @@ def _unwrap(
 
 
 def member_kid(token: str) -> str:
-    """Which key a sealed member names. Proves nothing: the member is not opened."""
+    """Return the id of the key that an encrypted payload field claims to use.
+
+    :param token: The encrypted value as a compact JWE string.
+    :returns: The key id from the header. It is not authenticated, because nothing is decrypted.
+    :raises DecryptionFailed: If the token is malformed.
+    :raises UnknownKey: If the header has no valid key id.
+    """
     kid: str = _header(_parts(token)[0])["kid"]
     return kid
 
 
 def member_place(token: str) -> dict[str, Any] | None:
-    """Where a sealed member says that it opens, as arguments of ``open_member``; None where it does not say.
+    """Return the topic, message id and pointer in the header, or None if one is missing.
 
-    Proves nothing, as ``member_kid``.
+    The result can be passed to ``open_member()`` as keyword arguments. It is not authenticated.
     """
     header = _header(_parts(token)[0])
     named = {word: header.get(name) for name, word in _PLACE.items()}
@@ -171,16 +192,23 @@ def member_place(token: str) -> dict[str, Any] | None:
 
 
 def wrapping_key(key: Key, topic: str) -> bytes:
-    """The key that wraps the content keys of this topic's members."""
+    """Derive the key that wraps the content keys of this topic's encrypted fields."""
     # The topic may come from a header that nothing has authenticated yet.
     make = derive if len(topic) <= _LONGEST_TOPIC else derive_uncached
     return make(key.secret, "payload", topic)
 
 
 def exported_jwk(keyring: Keyring, topic: str, kid: str | None = None) -> dict[str, str]:
-    """The topic's key as a JWK (RFC 7517): all that another program needs to open its members.
+    """Return one topic's key as a JSON Web Key (RFC 7517), to give to another service.
 
-    The primary key's, unless ``kid`` says which. Holds a secret: never log it.
+    The result is a secret, so never log it. Its holder can decrypt the topic's personal fields, and
+    can also encrypt values for the topic that this service accepts.
+
+    :param keyring: The keyring to derive the topic's key from.
+    :param topic: The topic.
+    :param kid: The id of the key to derive from. The default is the primary key.
+    :returns: The JSON Web Key as a dict.
+    :raises EncryptionError: If the key ``kid`` is unknown, disabled or destroyed.
     """
     key = keyring.primary if kid is None else keyring.opening(kid)
     return {
@@ -192,9 +220,11 @@ def exported_jwk(keyring: Keyring, topic: str, kid: str | None = None) -> dict[s
 
 
 def parse_jwks(text: str) -> tuple[Key, ...]:
-    """The keys of a topic that another service exported: JWKs one after the other, or a JWK Set (RFC 7517).
+    """Parse the keys that another service exported for one topic.
 
-    Each opens that topic's members and nothing else. Raises ``KeyringError`` (empty, form).
+    :param text: One or more concatenated JSON Web Keys, or a JWK Set (RFC 7517).
+    :returns: The keys, which are valid only for that topic.
+    :raises KeyringError: If the text has no keys (cause ``empty``) or is malformed (``form``).
     """
     __traceback_hide__ = True
     keys: list[Key] = []
@@ -209,8 +239,8 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
             rest = rest[end:].lstrip()
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, KeyringError):
         raise KeyringError(
-            "is no exported key. Expected is what the service that sends the topic prints with:"
-            " manage.py outbox_keys export --topic …"
+            "is not an exported key. Use the output of this command in the service that"
+            " sends the topic: manage.py outbox_keys export --topic …"
         ) from None
     if not keys:
         raise KeyringError("has no keys.", cause="empty")
@@ -218,12 +248,20 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
 
 
 def wrap(token: str) -> dict[str, str]:
-    """What stands in the payload in place of the member."""
+    """Return the JSON object that replaces an encrypted field in a payload.
+
+    :param token: The encrypted value, as returned by ``seal_member()``.
+    :returns: ``{"$jwe": token}``.
+    """
     return {WRAPPER: token}
 
 
 def is_wrapper(value: object) -> bool:
-    """Whether this has the form of a sealed member. Proves nothing about what is inside."""
+    """Return whether a value has the form of an encrypted payload field.
+
+    :param value: Any value from a payload.
+    :returns: True if the value looks like a result of ``wrap()``. The content is not verified.
+    """
     return (
         isinstance(value, Mapping)
         and value.keys() == {WRAPPER}
@@ -235,12 +273,12 @@ def is_wrapper(value: object) -> bool:
 def _parts(token: str) -> list[str]:
     parts = token.split(".")
     if len(parts) != 5:
-        raise DecryptionFailed("the sealed member is damaged: it is no JWE in compact form.")
+        raise DecryptionFailed("the encrypted field is damaged: it is not a JWE in compact form.")
     return parts
 
 
 def _without_duplicates(members: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A JSON object. A name that stands twice would be one thing here and another elsewhere."""
+    """Build a dict, rejecting duplicate names, which JSON parsers interpret in different ways."""
     found = dict(members)
     if len(found) != len(members):
         raise ValueError
@@ -251,51 +289,56 @@ def _header(protected: str) -> dict[str, Any]:
     try:
         header = json.loads(decode_bytes(protected).decode(), object_pairs_hook=_without_duplicates)
     except (ValueError, RecursionError):
-        raise DecryptionFailed("the sealed member is damaged: its header is no JSON.") from None
+        raise DecryptionFailed(
+            "the encrypted field is damaged: its header is not valid JSON."
+        ) from None
     if not isinstance(header, dict):
-        raise DecryptionFailed("the sealed member is damaged: its header is no object.")
-    # "zip" would change what the plaintext means, "crit" asks for what is not known here.
+        raise DecryptionFailed("the encrypted field is damaged: its header is not a JSON object.")
+    # "zip" would change the meaning of the plaintext, and "crit" requires unsupported extensions.
     if (
         header.get("alg") != "A256KW"
         or header.get("enc") != "A256GCM"
         or "zip" in header
         or "crit" in header
     ):
-        raise DecryptionFailed("the sealed member is not of the form A256KW with A256GCM.")
+        raise DecryptionFailed(
+            "the encrypted field is not supported: it must use A256KW with A256GCM, without zip"
+            " or crit."
+        )
     topic = header.get("top")
     if isinstance(topic, str) and _SURROGATE.search(topic):
-        raise DecryptionFailed("the sealed member is damaged: its topic is not Unicode text.")
+        raise DecryptionFailed("the encrypted field is damaged: its topic is not Unicode text.")
     if not is_kid(header.get("kid")):
         # The kid is untrusted input, so the error does not quote it.
-        raise UnknownKey("the sealed member names no key that could be ours.")
+        raise UnknownKey("the header of the encrypted field has no valid key id.")
     return header
 
 
-# Base64url as JOSE spells it. The tokens of columns use it too.
+# Base64url as JOSE defines it. Encrypted columns use the same encoding.
 
-#: "+", "/" and "=" become what no base64 has: they do not belong to this spelling.
+#: Map "+", "/" and "=" to an invalid character, because unpadded base64url does not allow them.
 _TO_STANDARD = bytes.maketrans(b"-_+/=", b"+/!!!")
 _TO_URL = bytes.maketrans(b"+/", b"-_")
 _PADDING = (b"", b"", b"==", b"=")
-#: What a text may end with, by its length modulo 4.
+#: The allowed last characters, indexed by the text's length modulo 4.
 _LAST = ("", "", "AQgw", "AEIMQUYcgkosw048")
 
 
 def encode_bytes(raw: bytes) -> str:
-    """Unpadded base64url (RFC 4648, section 5)."""
+    """Encode bytes as unpadded base64url (RFC 4648, section 5)."""
     return b2a_base64(raw, newline=False).translate(_TO_URL, b"=").decode("ascii")
 
 
 def _compact(*parts: bytes) -> str:
-    """The parts in base64url, a dot between each: JOSE's compact form (RFC 7515, section 7.1)."""
+    """Encode the parts as base64url and join them with dots (RFC 7515, section 7.1)."""
     joined = b".".join([b2a_base64(part, newline=False) for part in parts])
     return joined.translate(_TO_URL, b"=").decode("ascii")
 
 
 def decode_bytes(text: str) -> bytes:
-    """The bytes of an unpadded base64url text. Raises ``ValueError`` for any other spelling."""
+    """Decode unpadded base64url, or raise ``ValueError`` if the encoding is not canonical."""
     odd = len(text) % 4
-    # The last character may carry bits that decoding drops: only one spelling is right.
+    # Decoding ignores the last character's spare bits, so require those bits to be zero.
     if odd and text[-1] not in _LAST[odd]:
         raise ValueError("not base64url")
     try:

@@ -1,4 +1,4 @@
-"""The admin page of the keys: what ``outbox_keys status`` prints."""
+"""The admin page that shows the same report as ``outbox_keys status``."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from django_outbox.encryption.models import KeyFingerprint
 
 
 class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generic in the stubs only
-    """A report instead of a list. Permission: ``view_keyfingerprint``; no key and no value is shown.
+    """An admin page that reports on the keys. It never shows a key or a stored value.
 
-    Counting reads every sealed value of every source, so it happens by a POST alone.
+    It requires the permission ``view_keyfingerprint``. Counting the values of each key reads every
+    encrypted value, so the page counts only in response to a POST request.
     """
 
     def get_urls(self) -> list[Any]:
-        """The report, and nothing else: rows of this table are not for people."""
+        """Return only the report's URL, because fingerprints have no detail or edit pages."""
         name = f"{self.opts.app_label}_{self.opts.model_name}_changelist"
         path, *_ = [each for each in super().get_urls() if each.name == name]
         return [path]
@@ -28,7 +29,7 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """What ``outbox_keys status`` tells; the counts where they were asked for."""
+        """Render the key report. For a POST request, also count the values of each key."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         is_counted = request.method == "POST"
@@ -54,22 +55,27 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
         return TemplateResponse(request, template, context)
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Fingerprints are recorded when a key is first used."""
+        """Return False, because a fingerprint is recorded automatically when a key is
+        first used.
+        """
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Fingerprints never change."""
+        """Return False, because fingerprints must never change."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Without its fingerprint a known key id could be reused for another key."""
+        """Return False, because deleting a fingerprint would let another key reuse its id."""
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Whoever has ``view_keyfingerprint``."""
+        """Return whether the user has the permission ``view_keyfingerprint``."""
         return request.user.has_perm(f"{self.opts.app_label}.view_{self.opts.model_name}")
 
 
 def register(site: admin.AdminSite) -> None:
-    """Register the page of the keys on a custom admin site. The default site has it already."""
+    """Register the key status page on a custom admin site. The default site already has it.
+
+    :param site: The admin site.
+    """
     site.register(KeyFingerprint, KeyFingerprintAdmin)

@@ -1,4 +1,4 @@
-"""Which keys there are, who else has them, how many values name each, and which values cannot be read."""
+"""Report on the keys: their states, exports and usage, and the values that cannot be read."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from django_outbox.encryption.survey import Inspectable, locations_of, survey
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """Values of one source on one database that name a key which its keyring cannot use.
+    """A count of stored values, in one source and database, whose key is not available.
 
-    Under an index key they open, and look-ups do not find them.
+    If the unavailable key is an index key, the values can be decrypted, but lookups miss them.
     """
 
     source: str
@@ -32,14 +32,14 @@ class Unreadable:
 
     def __str__(self) -> str:
         return (
-            f"{self.source} ({self.database}): {self.values:,} values name the key {self.kid!r}, which"
-            f" the keyring {self.keyring!r} cannot use: it {self.reason}"
+            f"{self.source} ({self.database}): {self.values:,} values need the key"
+            f" {self.kid!r}, which the keyring {self.keyring!r} cannot use: it {self.reason}"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Undecryptable:
-    """Sampled values of one source that the key which they name did not decrypt."""
+    """A count of sampled values that could not be decrypted with the key whose id they contain."""
 
     HINT: ClassVar[str] = (
         "The keyring lacks the key that encrypted them or has another key under its id, or the values"
@@ -88,7 +88,10 @@ def undecryptable(
 def unreadable(
     source: str, location: Location, counted: Census, rings: Mapping[str, Keyring | None]
 ) -> Iterator[Unreadable]:
-    """The keys that counted values name and these rings cannot use. None: the ring is not there."""
+    """Yield an ``Unreadable`` for each key that the counted values need but that is unavailable.
+
+    In ``rings``, None means that the keyring could not be loaded.
+    """
     known, using = fingerprints.known_fingerprints(location.alias), str(location)
     for name, ring in rings.items():
         kids = counted.index_kids if name == conf.INDEX else counted.kids
@@ -100,10 +103,10 @@ def unreadable(
 
 
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:
-    """Count a source's unreadable values, without those that need no key any more.
+    """Count the values of a source whose key is unavailable and is still needed.
 
-    Those are the ones that ``outbox_reencrypt`` leaves alone, published messages say. Counting reads every
-    value, so it is done only where a key that was recorded there is missing.
+    Values that ``outbox_reencrypt`` skips, such as published messages, no longer need their key.
+    Counting reads every value, so it is done only if a key with a recorded fingerprint is missing.
     """
     by_name = {ring.name: ring for ring in rings}
     if not fingerprints.keys_are_missing(by_name.values(), using):
@@ -115,13 +118,13 @@ def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> lis
     try:
         is_done = not source.remaining(Task(using=using, index=conf.INDEX in by_name))
     except EncryptionError:
-        is_done = False  # One of the wrong keys was needed to tell.
+        is_done = False  # Counting the remaining values needed one of the unavailable keys.
     return current if is_done else found
 
 
 @dataclass(frozen=True, slots=True)
 class Export:
-    """Which of the ring's keys another service was given for a topic, and which it was not."""
+    """The active keys that have and have not been exported to one service for one topic."""
 
     topic: str
     recipient: str
@@ -149,7 +152,9 @@ def _exports(ring: Keyring) -> Iterator[Export]:
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """Ids, states, fingerprints and counts; no key and no value."""
+    """The key ids, states, fingerprints and value counts. It contains no key and no
+    stored value.
+    """
 
     #: ring -> kid -> what is known of the key.
     keys: dict[str, dict[str, dict[str, Any]]]
@@ -159,11 +164,11 @@ class KeyReport:
     #: source -> database -> counts.
     values: dict[str, dict[str, Census]]
     problems: list[str]
-    #: Those of the problems that are values under a key which cannot be used.
+    #: The problems that are caused by values whose key is unavailable.
     unreadable: list[Unreadable]
 
     def lines(self) -> Iterator[str]:
-        """The report as lines of text."""
+        """Yield the report as lines of text."""
         for ring, keys in self.keys.items():
             yield f"keyring {ring}"
             for kid, known in keys.items():
@@ -178,7 +183,7 @@ class KeyReport:
                 parts = [f"{kid} {count:,}" for kid, count in sorted(counted.kids.items())]
                 parts += [f"index {k} {count:,}" for k, count in sorted(counted.index_kids.items())]
                 if counted.keyless:
-                    parts.append(f"in clear {counted.keyless:,}")
+                    parts.append(f"in plaintext {counted.keyless:,}")
                 if counted.untagged:
                     parts.append(f"not indexed {counted.untagged:,}")
                 counts = f": {', '.join(parts)}" if parts else ""
@@ -199,7 +204,7 @@ def _verified(
 
 
 def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport:
-    """Look at the rings, the fingerprints and, where values are counted, at every source."""
+    """Build the report on all keyrings. If ``count`` is true, also count each key's values."""
     rings: dict[str, Keyring] = {}
     problems: list[str] = []
     for name in conf.encryption_settings().providers:

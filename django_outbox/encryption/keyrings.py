@@ -1,7 +1,8 @@
-"""Keys with ids and states, and the rings that hold them. No Django, no I/O.
+"""Keys and keyrings. This module does not use Django and performs no I/O.
 
-Of a ring one key is *primary* (it seals, or tags); the others are *retired* (still open and search),
-*disabled* (present, refused) or *destroyed* (only a fingerprint is left). A ring is immutable.
+A keyring is immutable and has exactly one *primary* key, which encrypts values or computes blind
+index tags. Each other key is *retired* (it only decrypts and searches), *disabled* (it is present
+but may not be used) or *destroyed* (only its fingerprint remains).
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
 )
 
-# One root key, many purposes: a key of its own for each.
+# Key derivation: each purpose gets its own key, derived from a root key in the keyring.
 #
 # ``HK(root, parts…) = HKDF-SHA256(root, no salt, info = pae("django-outbox", "v1", parts…), 32 bytes)``
 # (RFC 5869). ``pae`` is the pre-authentication encoding of PASETO: no two lists of parts give the same
@@ -35,15 +36,15 @@ from django_outbox.encryption.exceptions import (
 
 KEY_BYTES = 32
 _PURPOSE = ("django-outbox", "v1")
-#: Distinct (root, parts) kept derived. A field, a topic or an index takes one for each key.
+#: The maximum number of cached derived keys. Each field, topic and index needs one per root key.
 _CACHED_KEYS = 4096
 
 
 def pae(*parts: str | bytes) -> bytes:
-    """The parts as one unambiguous byte string.
+    """Encode the parts as one byte string, such that different parts give different bytes.
 
-    A little-endian 64-bit count, then each part's little-endian 64-bit length and its bytes (text
-    as UTF-8).
+    The result is the number of parts, followed by the length and bytes of each part. Numbers are
+    little-endian 64-bit integers, and text is encoded as UTF-8.
     """
     encoded = [part.encode() if isinstance(part, str) else part for part in parts]
     return struct.pack("<Q", len(encoded)) + b"".join(
@@ -52,7 +53,7 @@ def pae(*parts: str | bytes) -> bytes:
 
 
 def format_pae(*parts: str | bytes) -> bytes:
-    """``pae`` under this format's name and version: what keys and additional data are made of."""
+    """Return ``pae()`` of the parts, preceded by the name and version of the storage format."""
     return pae(*_PURPOSE, *parts)
 
 
@@ -67,14 +68,14 @@ derive = lru_cache(maxsize=_CACHED_KEYS)(derive_uncached)
 
 
 def fingerprint(root: bytes) -> str:
-    """The key's fingerprint: 16 hex digits that identify it and do not reveal it."""
+    """Return the key's fingerprint: 16 hex digits that identify the key without revealing it."""
     return derive(root, "fingerprint")[:8].hex()
 
 
 def blind_tag(root: bytes, context: str, normalised: str, index: str = "default") -> str:
-    """The value's blind-index tag in this context: the first 16 bytes of HMAC-SHA256, in hex.
+    """Return a value's blind index tag, which is the first 16 bytes of its HMAC-SHA256 in hex.
 
-    Equal values have equal tags, and without the key a tag says nothing about its value.
+    Equal values in one context have equal tags. Without the key, a tag does not reveal its value.
     """
     __traceback_hide__ = True
     key = derive(root, "bidx", context, index)
@@ -82,7 +83,7 @@ def blind_tag(root: bytes, context: str, normalised: str, index: str = "default"
 
 
 def forget_derived_keys() -> None:
-    """Drop every derived key from memory, as after a keyring was replaced."""
+    """Clear the cached derived keys. Called after a keyring has been replaced."""
     derive.cache_clear()
 
 
@@ -97,7 +98,7 @@ _URL_ALPHABET = str.maketrans("-_", "+/")
 
 
 class KeyState(StrEnum):
-    """The state of a key: what it may still be used for."""
+    """The state of a key, which determines what the key may be used for."""
 
     PRIMARY = "primary"
     RETIRED = "retired"
@@ -107,7 +108,7 @@ class KeyState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A root key under its id. ``secret`` is empty when the key is destroyed."""
+    """A root key with its id and state. ``secret`` is empty if the key is destroyed."""
 
     kid: str
     state: KeyState
@@ -116,7 +117,7 @@ class Key:
 
     @classmethod
     def of(cls, kid: str, secret: bytes, state: KeyState = KeyState.PRIMARY) -> Key:
-        """A key of 32 bytes. Raises ``KeyringError`` for a bad id (form) or a bad length (length)."""
+        """Create a key, or raise ``KeyringError`` if the id is invalid or it is not 32 bytes."""
         __traceback_hide__ = True
         _check_kid(kid)
         if len(secret) != KEY_BYTES:
@@ -130,13 +131,15 @@ class Key:
 
     @classmethod
     def destroyed(cls, kid: str, fingerprint: str) -> Key:
-        """What is kept of a destroyed key, so that it cannot come back unnoticed."""
+        """Create the entry for a destroyed key. Its fingerprint reveals if the key is
+        added again.
+        """
         __traceback_hide__ = True
         _check_kid(kid)
         if not _FINGERPRINT.fullmatch(fingerprint):
             raise KeyringError(
-                "is destroyed: write its fingerprint (16 hex digits, see outbox_keys status) in"
-                " place of the key.",
+                "is marked as destroyed, so its entry must contain its fingerprint (16 hex"
+                " digits, see outbox_keys status) in place of the key.",
                 kid=kid,
             )
         return cls(kid, KeyState.DESTROYED, b"", fingerprint)
@@ -144,28 +147,39 @@ class Key:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Keyring:
-    """Keys by their ids. Raises ``KeyringError`` when made of keys that do not go together.
-
-    Its cause is ``no-primary``, ``primaries`` (more than one), ``same-kid`` or ``same-key``.
+    """An immutable set of keys, by key id. Create one with ``Keyring.of()`` or
+    ``parse_keyring()``.
     """
 
     name: str
     keys: Mapping[str, Key] = field(repr=False)
-    #: The key that seals and tags.
+    #: The key that encrypts values or computes new blind index tags.
     primary: Key = field(repr=False)
-    #: The keys that open and search: the primary one, then the retired ones.
+    #: The keys that decrypt and search: first the primary key, then the retired keys.
     active: tuple[Key, ...] = field(repr=False)
 
     @classmethod
     def of(cls, name: str, keys: Iterable[Key]) -> Keyring:
-        """The ring of these keys."""
+        """Create a keyring from these keys.
+
+        :param name: The keyring's name, ``"default"`` or ``"index"``.
+        :param keys: The keys, of which exactly one must be primary.
+        :returns: The keyring.
+        :raises KeyringError: With the cause ``no-primary``, ``primaries`` (several primary keys),
+            ``same-kid`` (a duplicate id) or ``same-key`` (one key under two ids).
+        """
         by_kid: dict[str, Key] = {}
         by_fingerprint: dict[str, str] = {}
-        # Databases may compare without case, so ids that differ in nothing else are the same.
+        # Some databases ignore case, so ids that differ only in case count as duplicates.
         spelled: set[str] = set()
         for key in keys:
             if key.kid.lower() in spelled:
-                raise KeyringError("is there twice.", cause="same-kid", kid=key.kid, place=name)
+                raise KeyringError(
+                    "is listed twice. Give each key its own id.",
+                    cause="same-kid",
+                    kid=key.kid,
+                    place=name,
+                )
             spelled.add(key.kid.lower())
             twin = by_fingerprint.setdefault(key.fingerprint, key.kid)
             if twin != key.kid:
@@ -179,12 +193,14 @@ class Keyring:
         primaries = [key.kid for key in by_kid.values() if key.state is KeyState.PRIMARY]
         if not primaries:
             raise KeyringError(
-                "has no primary key, so nothing could be sealed.", cause="no-primary", place=name
+                "has no primary key, so it cannot encrypt. Mark one key as primary.",
+                cause="no-primary",
+                place=name,
             )
         if len(primaries) > 1:
             raise KeyringError(
-                f"has {len(primaries)} primary keys ({', '.join(primaries)}); all but the newest"
-                " are retired.",
+                f"has {len(primaries)} primary keys ({', '.join(primaries)}). Mark all but"
+                " the newest as retired.",
                 cause="primaries",
                 place=name,
             )
@@ -196,12 +212,15 @@ class Keyring:
         return iter(self.keys.values())
 
     def opening(self, kid: str) -> Key:
-        """The key to open with. Raises ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed``."""
+        """Return the key with this id, for decryption.
+
+        Raise ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed`` if the key cannot be used.
+        """
         key = self.keys.get(kid)
         if key is None:
             raise UnknownKey(
-                f"is not in the keyring {self.name!r}. Was it removed, or is this a value of"
-                " another installation?",
+                f"is not in the keyring {self.name!r}. Either the key was removed, or the"
+                " value comes from another installation.",
                 kid=kid,
             )
         if key.state is KeyState.DISABLED:
@@ -218,11 +237,15 @@ def without_invisible(text: str) -> str:
 
 
 def parse_keyring(text: str, name: str = "default") -> Keyring:
-    """A ring from its short form, as an environment variable or a file holds it.
+    """Parse a keyring from text, such as the content of an environment variable or a file.
 
-    ``kid:state:key`` entries, separated by commas or white space, the key in base64 (either
-    alphabet), or the fingerprint when the state is ``destroyed``. Lines that begin with ``#`` are
-    comments. Raises ``KeyringError`` (form, length, no-primary, primaries, same-kid, same-key).
+    :param text: Entries of the form ``kid:state:key``, separated by commas or whitespace. The key
+        is in standard or URL-safe base64. If the state is ``destroyed``, the entry has the key's
+        fingerprint instead. Lines that begin with ``#`` are comments.
+    :param name: The keyring's name, ``"default"`` or ``"index"``.
+    :returns: The keyring.
+    :raises KeyringError: If the text is not a valid keyring. The error's ``cause`` is ``empty``,
+        ``form``, ``length``, ``no-primary``, ``primaries``, ``same-kid`` or ``same-key``.
     """
     __traceback_hide__ = True
     text = without_invisible(text)
@@ -232,7 +255,8 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
         raise KeyringError("has no keys.", cause="empty", place=name)
     keys: list[Key] = []
     try:
-        # A loop: until Python 3.12 a comprehension is a frame, and its variables are keys.
+        # Use a loop, because before Python 3.12 a comprehension has its own stack frame, and
+        # exception pages would show the keys in it.
         for number, entry in enumerate(entries, 1):
             keys.append(_parse_entry(number, entry))
         return Keyring.of(name, keys)
@@ -242,7 +266,10 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
 
 
 def key_from_text(kid: str, state: str, text: str) -> Key:
-    """One key from its base64 text (or fingerprint). Raises ``KeyringError`` (form, length)."""
+    """Parse one key from base64, or from its fingerprint if it is destroyed.
+
+    Raise ``KeyringError`` if the id, the state or the key is invalid.
+    """
     __traceback_hide__ = True
     text = without_invisible(text)
     if _QUOTES & {*kid, *text}:
@@ -254,7 +281,9 @@ def key_from_text(kid: str, state: str, text: str) -> Key:
         known = KeyState(state)
     except ValueError:
         states = ", ".join(KeyState)
-        raise KeyringError(f"has a state that is none of {states}.", kid=_shown(kid)) from None
+        raise KeyringError(
+            f"has an unknown state. Use one of: {states}.", kid=_shown(kid)
+        ) from None
     if known is KeyState.DESTROYED:
         return Key.destroyed(kid, text)
     raw = _base64(text)
@@ -264,13 +293,16 @@ def key_from_text(kid: str, state: str, text: str) -> Key:
 
 
 def entry_of(key: Key) -> str:
-    """The key in the short form of ``parse_keyring``. Holds the secret: never log it."""
+    """Return the key as a ``kid:state:key`` entry. The result is a secret, so never log it."""
     text = base64.b64encode(key.secret).decode() if key.secret else key.fingerprint
     return f"{key.kid}:{key.state}:{text}"
 
 
 def weakness(secret: bytes, secret_keys: Iterable[str] = ()) -> str | None:
-    """Why this key must not be used: a sample, a passphrase or a Django SECRET_KEY; else None."""
+    """Return why the key is unsafe, or None if no weakness is found.
+
+    Sample keys, passphrases, and keys derived from Django's ``SECRET_KEY`` are unsafe.
+    """
     if len(set(secret)) < KEY_BYTES // 2:
         return "repeats the same few bytes (all zeros, a sample)"
     if len({(b - a) % 256 for a, b in pairwise(secret)}) == 1:
@@ -291,7 +323,7 @@ def _keys_made_of(setting: str) -> list[bytes]:
 
 
 def _base64(text: str) -> bytes | None:
-    """The bytes of a base64 text in either alphabet, padded or not; None if it is none."""
+    """Decode standard or URL-safe base64, padded or not. Return None if the text is invalid."""
     bare = text.rstrip("=").translate(_URL_ALPHABET)
     try:
         return base64.b64decode(bare + "=" * (-len(bare) % 4), validate=True)
@@ -303,18 +335,18 @@ def _parse_entry(number: int, entry: str) -> Key:
     __traceback_hide__ = True
     parts = entry.split(":")
     if len(parts) != 3:
-        # Not the entry itself: it may be a key without its id.
+        # Do not quote the entry, because it may be a key without its id.
         raise KeyringError(f"entry {number} is not of the form kid:state:key.")
     return key_from_text(*parts)
 
 
 def is_kid(text: object) -> bool:
-    """Whether this can be a key's id."""
+    """Return whether the text is a valid key id."""
     return isinstance(text, str) and _KID.fullmatch(text) is not None
 
 
 def _check_kid(kid: str) -> None:
-    __traceback_hide__ = True  # A key, where somebody wrote the two the wrong way round.
+    __traceback_hide__ = True  # The id is a secret if someone swapped the id and the key.
     if not is_kid(kid):
         raise KeyringError(
             f"A key id has 1 to {KID_LENGTH} letters, digits, hyphens or underscores."
@@ -322,5 +354,5 @@ def _check_kid(kid: str) -> None:
 
 
 def _shown(kid: str) -> str | None:
-    """The id for an error, unless what stands in its place may be a key."""
+    """Return the key id for an error message, or None if it is invalid and so may be a secret."""
     return kid if is_kid(kid) else None

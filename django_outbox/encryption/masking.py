@@ -1,9 +1,11 @@
-"""What stands where a personal value is not shown: a mask for people, the stored text for the column.
+"""Placeholders for encrypted values that are hidden or have not been decrypted.
 
-``Undecryptable`` stands where a value could not be opened (``ON_ERROR="sentinel"``) and saves back
-unchanged. Its mask, once it has become text, cannot be told from a value: ``overwrites`` keeps it out
-of the column. Inside ``stored_values()`` every encrypted field reads and takes its stored form, so that
-dumps hold tokens and need no key to be made.
+With ``ON_ERROR="sentinel"``, an ``Undecryptable`` replaces a value that could not be decrypted, and
+saving it keeps the stored ciphertext. Once it has been converted to text, its mask looks like a
+real value, so the module ``overwrites`` prevents that text from being saved.
+
+Inside ``stored_values()``, encrypted fields return and accept ciphertext. Dumps therefore contain
+no plaintext and can be created without a key.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.exceptions import DecryptionFailed
 
-#: Stands for any value. Its length says nothing.
+#: The text that is shown instead of a value. Its length does not depend on the value.
 MASK = "••••••"
 MASK_REFUSED = _(
     "This is the mask of a value that could not be read. Leave the field out, or give it a new value."
@@ -28,17 +30,26 @@ MASK_REFUSED = _(
 
 
 def mask(value: object) -> str:
-    """The mask for a value; an empty string for None, since NULL is no secret."""
+    """Return a placeholder to show or log instead of a personal value.
+
+    :param value: The value to hide.
+    :returns: ``••••••``, or an empty string if the value is None, because NULL is not secret.
+    """
     return "" if value is None else MASK
 
 
 def masked(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
-    """A copy of the mapping in which the named members are masked, for logs and audit trails."""
+    """Return a copy of a mapping with some of its values masked, for logs and audit trails.
+
+    :param values: The mapping to copy.
+    :param names: The keys whose values are replaced with ``mask(value)``.
+    :returns: A new dict.
+    """
     return {name: mask(value) if name in names else value for name, value in values.items()}
 
 
 class StoredValue:
-    """The text of a column, unopened, and the context that it belongs to. ``str()`` of it is a mask."""
+    """A column's stored text, not decrypted, with its context. ``str()`` returns the mask."""
 
     __slots__ = ("context", "raw")
 
@@ -64,10 +75,12 @@ class StoredValue:
 
 
 class Undecryptable(StoredValue, Promise):
-    """A value that could not be opened; ``reason`` says why, without the value.
+    """A placeholder for a value that could not be decrypted, used with ``ON_ERROR="sentinel"``.
 
-    Assigned to the same field, of this row or another, it writes back what was stored. It is false,
-    since an unreadable boolean must not pass for true. JSON encoders take a ``Promise`` as its text.
+    The attribute ``reason`` says why decryption failed. If you save the placeholder to the same
+    field of any row, the original ciphertext is written. The placeholder is false, so that an
+    unreadable boolean is never taken for True. ``str()`` and Django's JSON encoder convert it to
+    the mask ``••••••``.
     """
 
     __slots__ = ("reason",)
@@ -84,8 +97,11 @@ class Undecryptable(StoredValue, Promise):
         return MASK
 
     def _proxy____cast(self) -> NoReturn:
-        """Fields that are not encrypted ask here for the value of a ``Promise`` that they are to write."""
-        raise DecryptionFailed("it cannot be read, so it cannot be copied.", place=self.context)
+        """Raise ``DecryptionFailed`` when Django tries to save this in an unencrypted field."""
+        raise DecryptionFailed(
+            "the value could not be decrypted, so it cannot be copied to another field.",
+            place=self.context,
+        )
 
     def __init__(self, raw: str, context: str, reason: str) -> None:
         super().__init__(raw, context)
@@ -99,7 +115,9 @@ class SavedMask(str):
 
 
 class SentMask(str):
-    """The mask as a form sent it back, for the value of one row: in a formset no two are the same value."""
+    """The mask as a form submitted it. Two instances are never equal, so that a formset does not
+    report two masked rows as duplicates.
+    """
 
     __slots__ = ()
 
@@ -113,25 +131,26 @@ class SentMask(str):
 
 
 _opening: ContextVar[bool] = ContextVar("django_outbox_encryption_opened", default=False)
-#: Whether an unreadable value is an error here, whatever ``ON_ERROR`` says.
+#: Return whether an unreadable value must raise an error now, regardless of ``ON_ERROR``.
 must_open = _opening.get
 
 _carrying: ContextVar[bool] = ContextVar("django_outbox_encryption_stored", default=False)
-#: Whether encrypted fields read and take their stored form here.
+#: Return whether the code is running inside ``stored_values()``.
 carries_stored = _carrying.get
 
 
 def opened_values() -> AbstractContextManager[None]:
-    """Raise for each value that cannot be read: inside the block a mask would be a loss."""
+    """Return a context manager in which unreadable values raise, regardless of ``ON_ERROR``."""
     return _set(_opening)
 
 
 def stored_values() -> AbstractContextManager[None]:
-    """Read and take encrypted fields in their stored form, unopened, inside the block.
+    """Return a context manager in which encrypted fields are not decrypted.
 
-    What is read is a ``StoredValue``, serialised as its token. Text that a deserialiser hands to an
-    encrypted field is taken for a token when it has the form of one, and is then written as it is, once
-    it has been opened to prove that it belongs there; other text is a clear value and gets sealed.
+    Inside the block, reading an encrypted field returns a ``StoredValue``, which is serialised as
+    its ciphertext. If a deserialiser passes text in the format of ciphertext to an encrypted field,
+    the field verifies that it can decrypt the text and then saves it unchanged. Any other text is
+    treated as plaintext and is encrypted.
     """
     return _set(_carrying)
 
@@ -145,12 +164,12 @@ def _set(flag: ContextVar[bool]) -> Iterator[None]:
         flag.reset(token)
 
 
-# Form fields that leave an unreadable value alone (``ON_ERROR="sentinel"``).
+# Form fields that preserve an unreadable value (``ON_ERROR="sentinel"``).
 #
-# A person sees a mask. A text field can be given a new value in its place; a field of another type is
-# locked, since its widgets have no way to say "as it was": a checkbox or a number input would post a value
-# of its own, and the stored one would be gone. A mask that comes back means "as it was", also where the
-# value can be read again by then.
+# The user sees a mask. In a text field, the user can replace the mask with a new value. Fields of
+# other types are read-only, because a checkbox or a number input cannot express "unchanged" and
+# would overwrite the stored value. A submitted mask means "unchanged", even if the value has become
+# readable in the meantime.
 
 if TYPE_CHECKING:
     _FormField = forms.Field
@@ -159,10 +178,13 @@ else:
 
 
 class MaskInput(forms.TextInput):
-    """Shows the mask. Locked it is read-only: a browser sends nothing of an input that is disabled."""
+    """A text input that shows the mask.
+
+    It uses ``readonly`` instead of ``disabled``, because browsers do not submit disabled inputs.
+    """
 
     def build_attrs(self, base_attrs: Any, extra_attrs: Any = None) -> Any:
-        """Django's, with ``readonly`` in place of ``disabled``."""
+        """Return the HTML attributes, with ``readonly`` in place of ``disabled``."""
         attrs = super().build_attrs(base_attrs, extra_attrs)
         if attrs.pop("disabled", False):
             attrs["readonly"] = True
@@ -170,15 +192,15 @@ class MaskInput(forms.TextInput):
 
 
 class MaskingField(_FormField):
-    """The first base of an encrypted field's form field; the second is Django's."""
+    """A form field mixin that shows an unreadable value as a mask and keeps it unchanged."""
 
     _is_unreadable = False
-    #: The value of a row that could not be read when its form was made, and can be by now.
+    #: The row's value, if it was unreadable when the form was rendered but can be read now.
     _unchanged_value: Any = None
 
     def get_bound_field(self, form: Any, field_name: str) -> Any:
-        """Django asks here for each form, before it renders or cleans."""
-        # Not get_initial_for_field(): it cuts microseconds off.
+        """Switch to the mask widget if needed. Django calls this before rendering or cleaning."""
+        # Do not use get_initial_for_field(), because it removes microseconds.
         initial = form.initial.get(field_name, self.initial)
         instance = getattr(form, "instance", None)
         if isinstance(initial, StoredValue):
@@ -189,7 +211,7 @@ class MaskingField(_FormField):
             and form.data.get(form.add_prefix(field_name)) == MASK
         ):
             self._unchanged_value = initial() if callable(initial) else initial
-            # The field's own may make something else of the mask: a checkbox makes True.
+            # The field's own widget could misread the mask. For example, a checkbox returns True.
             self.widget = MaskInput()
         return super().get_bound_field(form, field_name)
 
@@ -203,11 +225,11 @@ class MaskingField(_FormField):
             self.widget = MaskInput()
 
     def prepare_value(self, value: Any) -> Any:
-        """The mask in place of what cannot be read."""
+        """Return the value to display, which is the mask if the value is unreadable."""
         return MASK if isinstance(value, StoredValue) else super().prepare_value(value)
 
     def clean(self, value: Any) -> Any:
-        """Let the mask through, which ``save_form_data`` knows; anything else is cleaned."""
+        """Clean the value. A submitted mask skips validation, because it means "unchanged"."""
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value
@@ -218,7 +240,7 @@ class MaskingField(_FormField):
         return super().clean(value)
 
     def has_changed(self, initial: Any, data: Any) -> bool:
-        """Whether another value was filled in."""
+        """Return whether the user entered a new value. A submitted mask is not a change."""
         if isinstance(initial, StoredValue):
             return not self.disabled and data != MASK
         if self._unchanged_value is not None and data == MASK:
@@ -227,7 +249,7 @@ class MaskingField(_FormField):
 
 
 def masking(field: Any) -> Any:
-    """The form field, made to leave unreadable values alone; None where there is none."""
+    """Add ``MaskingField`` to the form field's class and return the field, which may be None."""
     if field is not None:
         field.__class__ = _masking_class(field.__class__)
     return field

@@ -1,4 +1,4 @@
-"""Which key was known under which id, and which other service was given one. No row holds a key."""
+"""Models that record key fingerprints and key exports. They never store a key itself."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-#: Where a database lacks one of these, Django makes no tables: MongoDB, whose app makes collections.
+#: Django skips these tables on a database without this feature. That is MongoDB, where
+#: ``django_outbox.mongodb`` creates the collections instead.
 DATABASE_FEATURES = ("supports_expression_defaults",)
 
 
 class KeyFingerprint(models.Model):
-    """One key of one ring as it was when it first sealed something.
+    """The fingerprint of a key, used to detect a different key with the same id.
 
-    Written in the transaction of that first value. ``canary`` is a constant sealed (or tagged)
-    under the key: what opens it opens the values too.
+    The row is written by ``migrate``, or in the transaction of the first value that the key
+    encrypts. ``canary`` is a constant that was encrypted (or hashed, for an index key) with the
+    key. A key that matches the canary also works for the stored values.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -39,7 +41,7 @@ class KeyFingerprint(models.Model):
 
 
 class ExportedKey(models.Model):
-    """A topic's key that was exported for another service, so that a rotation leaves nobody behind."""
+    """A record that a topic's key was exported to a service, which will need the next key too."""
 
     id = models.BigAutoField(primary_key=True)
     topic = models.CharField(_("topic"), max_length=255)

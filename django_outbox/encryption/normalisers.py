@@ -1,7 +1,8 @@
-"""What counts as the same value for a blind index: named, versioned, never changed.
+"""Normalisers, which decide which values a blind index treats as equal.
 
-A name without a version means version 1, for ever: a better rule is a new version, or every tag
-already stored would stop matching. Each takes and returns text; they apply from left to right.
+Each normaliser takes and returns text, and they are applied from left to right. Never change an
+existing normaliser, because the stored tags would stop matching. Add a new version instead. A name
+without a version always means version 1.
 """
 
 from __future__ import annotations
@@ -14,39 +15,42 @@ Normaliser = Callable[[str], str]
 
 
 def strip(value: str) -> str:
-    """Without white space around it."""
+    """Remove leading and trailing whitespace."""
     return value.strip()
 
 
 def nfc(value: str) -> str:
-    """Composed: an accent written as a letter of its own joins its base letter."""
+    """Combine separate accent characters with their base letters (Unicode NFC)."""
     return unicodedata.normalize("NFC", value)
 
 
 def nfkc(value: str) -> str:
-    """Composed, and full-width, superscript or ligature forms as plain ones."""
+    """Combine accents, and simplify full-width, superscript and ligature forms (Unicode NFKC)."""
     return unicodedata.normalize("NFKC", value)
 
 
 def casefold(value: str) -> str:
-    """Without case, by Unicode's rule for every language but Turkish and Azeri."""
+    """Fold case by Unicode's default rules, which suit every language but Turkish and Azeri."""
     return nfc(nfc(value).casefold())
 
 
 def turkish_casefold(value: str) -> str:
-    """Without case as Turkish and Azeri read it: dotted I is i, and plain I is the dotless i."""
+    """Fold case by Turkish and Azeri rules: dotted I becomes i, and plain I becomes dotless i."""
     return nfc(nfc(value).replace("\u0130", "i").replace("I", "\u0131").casefold())
 
 
 def digits(value: str) -> str:
-    """The decimal digits alone, of any script, as 0 to 9."""
+    """Keep only the decimal digits, converting digits of any script to 0-9."""
     return "".join(
         str(unicodedata.decimal(character)) for character in value if character.isdecimal()
     )
 
 
 def email(value: str) -> str:
-    """An address without white space, width and case. (The local part too: nobody's mail needs it.)"""
+    """Strip an email address, and normalise its character width and case.
+
+    The part before the @ is case-folded too, because mail servers ignore its case in practice.
+    """
     return casefold(nfkc(value).strip())
 
 
@@ -66,19 +70,19 @@ NAMES = tuple(sorted({name.partition("@")[0] for name in _VERSIONS}))
 
 
 def pinned(name: str) -> str:
-    """The name with its version: ``digits`` is ``digits@1``."""
+    """Return the normaliser's name with its version. For example, ``digits`` gives ``digits@1``."""
     return name if "@" in name else f"{name}@1"
 
 
 @lru_cache(maxsize=256)
 def unknown(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Those of the names that are no normalisers."""
+    """Return the names that are not known normalisers."""
     return tuple(name for name in names if pinned(name) not in _VERSIONS)
 
 
 @lru_cache(maxsize=256)
 def folds_case(names: tuple[str, ...]) -> bool:
-    """Whether values that differ only in case come out the same."""
+    """Return whether one of these normalisers ignores case."""
     return any(pinned(name) in _FOLDING for name in names)
 
 
@@ -93,5 +97,7 @@ def normalise(value: str, names: Iterable[str]) -> str:
 @lru_cache(maxsize=256)
 def _rules(names: tuple[str, ...]) -> tuple[Normaliser, ...]:
     for name in unknown(names):
-        raise LookupError(f"{name!r} is no normaliser. There are: {', '.join(NAMES)}.")
+        raise LookupError(
+            f"{name!r} is not a known normaliser. The normalisers are: {', '.join(NAMES)}."
+        )
     return tuple(_VERSIONS[pinned(name)] for name in names)

@@ -1,7 +1,8 @@
-"""Where keyrings come from: the settings, the environment, a file, or a service of yours.
+"""Key providers, which load keyrings from the settings, the environment, a file or a service.
 
-A provider is asked once, at the first use of its ring, and again at ``reload_keyrings()``. One for a
-KMS or Vault unwraps the whole ring in that one call; nothing else ever calls out.
+A provider is called when its keyring is first used, and again by ``reload_keyrings()``. A provider
+for a key service such as KMS or Vault loads the whole keyring in that one call, so encrypting and
+decrypting values never needs an external request.
 """
 
 from __future__ import annotations
@@ -25,42 +26,44 @@ Loaded = TypeVar("Loaded")
 
 
 class KeyProvider(Protocol):
-    """Hands out one keyring.
+    """The interface of a class that loads a keyring.
 
-    Made from the options beside ``BACKEND`` in ``OUTBOX_ENCRYPTION["KEYRINGS"]``, as keyword
-    arguments in lower case. ``load`` may be called from any thread, never from two at once for the
-    same ring. It raises ``KeyringError`` when the keys it finds are no ring; any other exception means
-    that the provider is unreachable. That is an outage: messages wait for it, and no attempt is counted.
+    The constructor receives the options next to ``BACKEND`` in ``OUTBOX_ENCRYPTION["KEYRINGS"]`` as
+    keyword arguments with lower-case names. ``load()`` may be called from any thread, but not
+    concurrently for the same keyring. It should raise ``KeyringError`` if the keys are invalid. Any
+    other exception means that the provider is unreachable. Messages then wait until the provider is
+    back, and no attempt is counted.
     """
 
-    #: Whether loading is cheap and needs no network: then the system checks look at the ring too.
-    #: Others are looked at by ``check --database`` alone.
+    #: True if loading is fast and needs no network. The system checks then always validate the
+    #: keyring. Otherwise only ``check --database`` and ``migrate`` validate it.
     local: bool
 
     def load(self, name: str) -> Keyring:
-        """The ring of this name ("default" or "index")."""
+        """Return the keyring with this name, which is ``"default"`` or ``"index"``."""
         ...
 
 
 class TopicKeyProvider(Protocol):
-    """Hands out the keys of one topic that another service exported.
+    """The interface of a class that loads the keys that another service exported for a topic.
 
-    Made and asked as a ``KeyProvider`` is, from ``OUTBOX_ENCRYPTION["TOPIC_KEYS"]``. One class can be both.
+    It is configured in ``OUTBOX_ENCRYPTION["TOPIC_KEYS"]`` in the same way as a ``KeyProvider``.
+    One class can implement both interfaces.
     """
 
     local: bool
 
     def load_topic(self, topic: str) -> Sequence[Key]:
-        """What ``parse_jwks`` makes of the exported text."""
+        """Return the topic's keys, by passing the exported text to ``parse_jwks()``."""
         ...
 
 
 class SettingsKeys:
-    """Keys written in the settings, mostly read there from the environment.
+    """A provider for keys that are given directly in the settings.
 
-    A string is the short form of ``parse_keyring``. A dict goes by states:
-    ``{"primary": {"2026b": "…"}, "retired": {"2026a": "…"}, "destroyed": {"2024": "<fingerprint>"}}``.
-    Keys of a topic are a string of JWKs, or one JWK as a dict.
+    :param keys: For a keyring, a string in the format of ``parse_keyring()``, or a dict of states
+        such as ``{"primary": {"2026b": "…"}, "destroyed": {"2024": "<fingerprint>"}}``. For a
+        topic, a string of JSON Web Keys, or one such key as a dict.
     """
 
     local = True
@@ -69,12 +72,12 @@ class SettingsKeys:
         self._keys = keys
 
     def load(self, name: str) -> Keyring:
-        """The ring as the settings have it. Raises ``KeyringError`` (empty) where they have no key."""
+        """Return the keyring, or raise ``KeyringError`` if the setting is empty or invalid."""
         if not (self._keys.strip() if isinstance(self._keys, str) else self._keys):
             raise KeyringError(
-                f'has no keys: OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"] is empty. Where it is read from'
-                " the environment, that variable is not set. Make a key with: manage.py outbox_keys"
-                " generate",
+                f'has no keys: OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"] is empty. If the'
+                " setting comes from an environment variable, set that variable. Generate a"
+                " key with: manage.py outbox_keys generate",
                 cause="empty",
                 place=name,
             )
@@ -89,17 +92,21 @@ class SettingsKeys:
                 )
             for kid, text in entries.items():
                 if not isinstance(kid, str) or not isinstance(text, str):
-                    raise KeyringError("has an id or a key that is no string.")
+                    raise KeyringError("has an id or a key that is not a string.")
                 keys.append(key_from_text(kid, state, text))
         return Keyring.of(name, keys)
 
     def load_topic(self, topic: str) -> Sequence[Key]:
-        """The topic's keys as the settings have them. Raises ``KeyringError`` (empty, form)."""
+        """Return the topic's keys, or raise ``KeyringError`` if the setting is empty or invalid."""
         return parse_jwks(self._keys if isinstance(self._keys, str) else json.dumps(self._keys))
 
 
 class EnvironmentKeys:
-    """Keys from an environment variable: the short form of ``parse_keyring``, or JWKs for a topic."""
+    """A provider that reads keys from an environment variable.
+
+    :param variable: The name of the variable. It contains a keyring in the format of
+        ``parse_keyring()``, or the exported keys of a topic.
+    """
 
     local = True
 
@@ -107,11 +114,13 @@ class EnvironmentKeys:
         self._variable = variable
 
     def load(self, name: str) -> Keyring:
-        """The ring in the variable. Raises ``KeyringError`` (empty) when it is not set."""
+        """Return the keyring, or raise ``KeyringError`` if the variable is unset or invalid."""
         return parse_keyring(self._read(name), name)
 
     def load_topic(self, topic: str) -> Sequence[Key]:
-        """The topic's keys in the variable. Raises ``KeyringError`` (empty) when it is not set."""
+        """Return the topic's keys, or raise ``KeyringError`` if the variable is unset or
+        invalid.
+        """
         return parse_jwks(self._read(topic))
 
     def _read(self, name: str) -> str:
@@ -126,7 +135,11 @@ class EnvironmentKeys:
 
 
 class FileKeys:
-    """Keys from a file, such as a mounted secret: entries of the short form, or JWKs for a topic, one a line."""
+    """A provider that reads keys from a file, such as a mounted secret.
+
+    :param path: The path of the file. It contains a keyring in the format of ``parse_keyring()``,
+        or the exported keys of a topic, one per line.
+    """
 
     local = True
 
@@ -134,11 +147,11 @@ class FileKeys:
         self.path = Path(path)
 
     def load(self, name: str) -> Keyring:
-        """The ring in the file. Raises ``KeyringError`` (empty, unreadable) and those of its form."""
+        """Return the keyring. Raise ``KeyringError`` if the file is unreadable or invalid."""
         return parse_keyring(self._read(name), name)
 
     def load_topic(self, topic: str) -> Sequence[Key]:
-        """The topic's keys in the file. Raises ``KeyringError`` (empty, unreadable, form)."""
+        """Return the topic's keys. Raise ``KeyringError`` if the file is unreadable or invalid."""
         return parse_jwks(self._read(topic))
 
     def _read(self, name: str) -> str:
@@ -161,7 +174,7 @@ class FileKeys:
 
 
 def load_ring(provider: KeyProvider, name: str) -> Keyring:
-    """Ask the provider. Raises ``KeyringError`` whatever goes wrong there; the cause is chained."""
+    """Load a keyring from the provider. Its own exceptions are wrapped in ``KeyringError``."""
     ring = _ask(provider, provider.load, name)
     if not isinstance(ring, Keyring):
         raise EncryptionSettingsError(
@@ -172,7 +185,7 @@ def load_ring(provider: KeyProvider, name: str) -> Keyring:
 
 
 def load_topic_keys(provider: TopicKeyProvider, topic: str) -> tuple[Key, ...]:
-    """Ask the provider for the keys of a topic. Raises what ``load_ring`` raises."""
+    """Load a topic's keys from the provider. Its own exceptions are wrapped in ``KeyringError``."""
     return tuple(_ask(provider, provider.load_topic, topic))
 
 

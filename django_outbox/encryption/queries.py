@@ -1,10 +1,10 @@
-"""What a query may do with encrypted columns: read them, and write to them what Python has sealed.
+"""Reject queries that would give wrong results on encrypted columns.
 
-Every token is different, of equal values too. So a database that compares, orders, groups or computes
-them would answer with nonsense and no error; here that is a ``FieldError`` which says what works instead.
-An expression holds stored text when its ``output_field`` is an encrypted field.
-``ExpressionWrapper(F("tax_id"), output_field=TextField())`` says that the stored text itself is meant, and
-is let through.
+Equal values have different ciphertexts. A query that compares, sorts, groups or computes with them
+would silently return wrong results, so this module raises ``FieldError`` instead.
+
+An expression counts as ciphertext if its ``output_field`` is an encrypted field. To work with the
+ciphertext on purpose, use ``ExpressionWrapper(F("tax_id"), output_field=TextField())``.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ _PASS_THROUGH = (ExpressionWrapper, Ref, Subquery, When)
 
 
 class EncryptedCol(Col):
-    """A reference to an encrypted column. Looks at the query it becomes part of."""
+    """A reference to an encrypted column, which validates the query that contains it."""
 
     def as_sql(self, compiler: Any, connection: Any) -> Any:
-        """The column's name. Raises ``FieldError`` where the query compares stored values."""
+        """Return the column's SQL, or raise ``FieldError`` if the query compares ciphertext."""
         refuse_comparisons(compiler)
         return super().as_sql(compiler, connection)
 
     def as_mql(self, compiler: Any, connection: Any, **options: Any) -> Any:
-        """The same for django-mongodb-backend."""
+        """Return the MongoDB field, or raise ``FieldError`` if the query compares ciphertext."""
         refuse_comparisons(compiler)
         return super().as_mql(compiler, connection, **options)  # type: ignore[misc]  # that backend adds it
 
 
 def refuse_comparisons(compiler: Any) -> None:
-    """Raise ``FieldError`` when the compiler's query compares or computes stored values."""
+    """Raise ``FieldError`` if the compiler's query compares or computes with ciphertext."""
     if getattr(compiler, "outbox_compared", False):
         return
     query: Query = compiler.query
@@ -55,8 +55,8 @@ def refuse_comparisons(compiler: Any) -> None:
     if isinstance(query.group_by, tuple):
         for label in _selected_without_pk(query, query.group_by):
             raise FieldError(
-                f"{label} is encrypted, so grouping by it makes a group of each row."
-                " Group by its BlindIndexField, or by the key of its row too."
+                f"{label} is encrypted, so grouping by it would put each row in its own"
+                " group. Group by its BlindIndexField, or also by the primary key."
             )
     for expression in (*query.annotation_select.values(), *_conditions(query)):
         _refuse_computing(expression)
@@ -64,7 +64,7 @@ def refuse_comparisons(compiler: Any) -> None:
         _refuse_set_operation(query)
     if isinstance(query, UpdateQuery):
         _refuse_copies(query)
-    # One compiler compiles one query, and every encrypted column of it asks.
+    # Every encrypted column in the query calls this function, but one validation is enough.
     compiler.outbox_compared = True
 
 
@@ -73,7 +73,7 @@ _LONGEST_CACHED_PATH = 255
 
 
 def encrypted_field_at(model: Any, name: str) -> Any:
-    """The encrypted field at the end of a path, if there is one."""
+    """Return the encrypted field that a lookup path refers to, or None."""
     # The path may come from a request, as in ?ordering=, and the cache would keep it.
     field_at = _cached_field_at if len(name) <= _LONGEST_CACHED_PATH else compat.field_at
     field = field_at(model, name)
@@ -87,25 +87,25 @@ def orders_by_encrypted(queryset: Any, term: Any) -> bool:
 
 
 def sealed_field(expression: Any) -> Any:
-    """The encrypted field whose stored text the expression comes to, if it does."""
+    """Return the encrypted field whose ciphertext the expression evaluates to, or None."""
     try:
         field = getattr(expression, "output_field", None)
     except FieldError:
-        return None  # Of mixed types: Django reports it where it matters.
+        return None  # The expression mixes types, which Django reports if it matters.
     return field if hasattr(field, "is_encrypted") else None
 
 
 def stored_text(field: Any) -> Any:
-    """The text of the field's column in a query, not opened."""
+    """Return an expression that selects the field's stored text without decrypting it."""
     return ExpressionWrapper(F(field.name), output_field=TextField())
 
 
 def label_of(field: Any) -> str:
-    """A field as errors name it."""
+    """Return the field's name for error messages, as ``app.Model.field``."""
     return f"{field.model._meta.label}.{field.name}"
 
 
-# Order, and rows that are equal.
+# Ordering, grouping, distinct() and set operations.
 
 
 def _refuse_order(query: Query) -> None:
@@ -115,25 +115,26 @@ def _refuse_order(query: Query) -> None:
     for item in ordering or ():
         for field in _named_fields(query, item):
             raise FieldError(
-                f"{label_of(field)} is encrypted, so its order means nothing."
-                " Order by another field, or sort in Python."
+                f"{label_of(field)} is encrypted, so the database cannot sort by it. Order by"
+                " another field, or sort in Python."
             )
 
 
 def _refuse_distinct(query: Query) -> None:
     selected: Iterable[Any] = query.select
-    if query.default_cols:  # They hold the row's key.
+    if query.default_cols:  # The default columns include the primary key.
         selected = [key.get_col(query.base_table) for key in query.get_meta().pk_fields]
     labels = [label_of(f) for name in query.distinct_fields for f in _named_fields(query, name)]
     labels += _selected_without_pk(query, [*selected, *query.annotation_select.values()])
     for label in labels:
         raise FieldError(
-            f"{label} is encrypted, so distinct() finds no two equal values. Use its BlindIndexField."
+            f"{label} is encrypted, so distinct() cannot detect equal values. Use its"
+            " BlindIndexField."
         )
 
 
 def _named_fields(query: Query, item: Any) -> Iterator[Any]:
-    """The encrypted fields that one item of ``order_by`` or ``distinct`` names."""
+    """Yield the encrypted fields that one argument of ``order_by()`` or ``distinct()`` uses."""
     if isinstance(item, OrderBy):
         item = item.expression
     if isinstance(item, F):
@@ -151,15 +152,16 @@ def _named_fields(query: Query, item: Any) -> Iterator[Any]:
 
 
 def _selected_without_pk(query: Query, expressions: Iterable[Any]) -> Iterator[str]:
-    """The labels of stored values that are selected without the primary key of their row.
+    """Yield the labels of encrypted fields that are selected without their row's primary key.
 
-    Beside that key, or a foreign key to it, whole rows are compared, which is right.
+    If the primary key or a foreign key to it is selected too, the query compares whole rows, which
+    gives the right result.
     """
     expressions = list(expressions)
     columns = {(e.alias, e.target) for e in expressions if isinstance(e, Col)}
     rows = {alias for alias, target in columns if target.primary_key}
     for alias, join in query.alias_map.items():
-        # In the order of the joins; the first table has none.
+        # The aliases are in join order. The first table has no join fields.
         for near, far in getattr(join, "join_fields", ()):
             known = join.parent_alias in rows or (join.parent_alias, near) in columns
             if known and far.primary_key:
@@ -168,7 +170,7 @@ def _selected_without_pk(query: Query, expressions: Iterable[Any]) -> Iterator[s
         field = sealed_field(expression)
         if field is None:
             continue
-        # Of a subquery no column is the query's own: it belongs to the row that it is asked for.
+        # A subquery has no columns of the outer query, so it counts as part of the outer row.
         own = {n.alias for n in _flatten(expression) if isinstance(n, Col)} & set(query.alias_map)
         if not rows or not own <= rows:
             yield label_of(field)
@@ -180,20 +182,22 @@ def _refuse_set_operation(query: Query) -> None:
         sealed = [field for field, _ in column if hasattr(field, "is_encrypted")]
         if len({field.seal_context for field in sealed}) > 1 or 0 < len(sealed) < len(column):
             raise FieldError(
-                f"{label_of(sealed[0])} is encrypted: {query.combinator}() of it and of another"
-                " column could not be opened. Join the lists in Python."
+                f"{label_of(sealed[0])} is encrypted: {query.combinator}() would mix it with"
+                " another column, and the result could not be decrypted. Combine the results"
+                " in Python."
             )
         if sealed and not (query.combinator == "union" and query.combinator_all):
             for part in parts:
                 if not any(is_key for _, is_key in part):
                     raise FieldError(
-                        f"{label_of(sealed[0])} is encrypted, so {query.combinator}() finds no two"
-                        " equal values. Select the primary keys too, or use its BlindIndexField."
+                        f"{label_of(sealed[0])} is encrypted, so {query.combinator}() cannot"
+                        " detect equal values. Select the primary keys too, or use its"
+                        " BlindIndexField."
                     )
 
 
 def _selected(query: Query) -> list[tuple[Any, bool]]:
-    """What the query's columns are, and whether each is a primary key."""
+    """Return a (field, is primary key) pair for each column that the query selects."""
     if query.default_cols:
         return [(field, field.primary_key) for field in query.get_meta().concrete_fields]
     columns = [(col.target, col.target.primary_key) for col in query.select if isinstance(col, Col)]
@@ -216,15 +220,19 @@ def _conditions(query: Query) -> Iterator[Any]:
 
 
 def _refuse_computing(expression: Any) -> None:
-    """Raise where an expression is given stored text and does more than hand it on."""
+    """Raise ``FieldError`` if the expression does more with ciphertext than pass it through."""
     for source in _sources(expression):
         field = sealed_field(source)
         if field is not None and not _may_hold(expression, field):
             mixes = isinstance(expression, _CHOOSING)
-            wrong = "and of other values could not be opened" if mixes else "means nothing"
+            wrong = (
+                "cannot mix it with other values" if mixes else "would operate on its ciphertext"
+            )
             name = type(expression).__name__
-            raise FieldError(f"{label_of(field)} is encrypted: {name} of it {wrong}.")
-        # A subquery has a compiler of its own, and its columns ask again there.
+            raise FieldError(
+                f"{label_of(field)} is encrypted: {name} {wrong}. Compute the result in Python."
+            )
+        # A subquery has its own compiler, so its columns are validated separately.
         if not isinstance(source, Query):
             _refuse_computing(source)
 
@@ -235,9 +243,9 @@ def _may_hold(expression: Any, field: Any) -> bool:
         contexts = {getattr(sealed_field(each), "seal_context", None) for each in given}
         return contexts == {field.seal_context}
     if isinstance(expression, Count):
-        # Counting values that are not NULL is right.
+        # Counting the values that are not NULL gives the right result.
         return not getattr(expression, "distinct", False)
-    # IS NULL, and what asks the blind index in place of the column.
+    # IS NULL and lookups that use the blind index do not compare the ciphertext.
     asks_nothing = isinstance(expression, (*_PASS_THROUGH, IsNull))
     return asks_nothing or getattr(expression, "asks_blind_index", False)
 
@@ -254,11 +262,11 @@ def _sources(expression: Any) -> list[Any]:
     return [source for source in expression.get_source_expressions() if source is not None]
 
 
-# What is written: literal values are sealed, and stored ones stay in their column.
+# Writes: literal values are encrypted, and ciphertext may not be copied to another column.
 
 
 def _refuse_copies(query: Any) -> None:
-    """Stored values on their way into a column that would not open them."""
+    """Raise ``FieldError`` if an update would copy ciphertext into an unencrypted column."""
     for target, _model, value in query.values:
         if hasattr(target, "is_encrypted") or not hasattr(value, "resolve_expression"):
             continue
@@ -266,14 +274,14 @@ def _refuse_copies(query: Any) -> None:
         field = sealed_field(resolved)
         if field is not None:
             raise FieldError(
-                f"{label_of(field)} is encrypted: {label_of(target)} would get its stored values."
-                " Work the value out in Python."
+                f"{label_of(field)} is encrypted: {label_of(target)} would receive its"
+                " ciphertext. Compute the value in Python."
             )
         _refuse_computing(resolved)
 
 
 class _Literal(Value):
-    """A value for an encrypted column. django-mongodb-backend would write a ``Value`` as it is, in clear."""
+    """A literal for an encrypted column. django-mongodb-backend would not encrypt a ``Value``."""
 
     for_save = True
 
@@ -283,24 +291,28 @@ class _Literal(Value):
 
 
 def literal_to_insert(field: Any, prepared: Any, connection: Any) -> Any:
-    """The stored text for a database that computes nothing in an INSERT. Raises ``FieldError``."""
+    """Return the text to insert on a database that cannot evaluate expressions in an INSERT.
+
+    Raise ``FieldError`` for an expression that is not a literal value.
+    """
     __traceback_hide__ = True
     if isinstance(prepared, _Literal):
         return field.get_db_prep_save(prepared.value, connection)
     if hasattr(prepared, "resolve_expression"):
-        # The driver's own refusal would print the values in it.
+        # The driver's own error would include the values in the expression.
         raise FieldError(
-            f"{label_of(field)} is encrypted: {connection.display_name} computes no"
-            f" {type(prepared).__name__} for a new row. Work the value out in Python."
+            f"{label_of(field)} is encrypted: {connection.display_name} cannot compute"
+            f" {type(prepared).__name__} for a new row. Compute the value in Python."
         )
     return prepared
 
 
 def expression_to_save(field: Any, expression: Any) -> Any:
-    """The expression as it may be written to the encrypted field.
+    """Return the expression prepared for saving to an encrypted field.
 
-    Literal values in it are sealed for the field; ``F()`` of the field itself, ``Case``/``When``,
-    ``Coalesce`` and ``Cast`` pass. Raises ``FieldError`` for what only the database could compute.
+    Its literal values will be encrypted. ``F()`` of the field itself, ``Case``, ``When``,
+    ``Coalesce`` and ``Cast`` are allowed. Any other expression raises ``FieldError``, because the
+    database cannot compute encrypted values.
     """
     __traceback_hide__ = True
     match expression:
@@ -323,44 +335,45 @@ def expression_to_save(field: Any, expression: Any) -> Any:
             expression.output_field = field
         case _:
             raise FieldError(
-                f"{label_of(field)} is encrypted: the database cannot compute"
-                f" its values ({type(expression).__name__}). Give it literal values or F() of the"
-                " field itself, or work the value out in Python."
+                f"{label_of(field)} is encrypted: the database cannot compute its values"
+                f" ({type(expression).__name__}). Use literal values or F() of the field"
+                " itself, or compute the value in Python."
             )
     return expression
 
 
-# ``exact`` and ``in`` of columns that are not encrypted, which take no stored values.
+# The ``exact`` and ``in`` lookups of unencrypted columns, which must not accept ciphertext.
 #
-# The query around a subquery does not see its columns. ``Lead.objects.exclude(tax_id__in=Customer.
-# objects.values("tax_id"))`` would find every row, and there may be a ``delete()`` behind it. So these
-# two look at what they are given; all else is Django's.
+# An outer query does not see the columns of a subquery. Without these classes,
+# ``Lead.objects.exclude(tax_id__in=Customer.objects.values("tax_id"))`` would match every row, and
+# might be followed by ``delete()``. Apart from this check, they behave like Django's lookups.
 
 
 class _OfClearValues:
     def get_prep_lookup(self) -> Any:
-        """Django's. Raises ``FieldError`` for an expression that comes to stored values."""
+        """Prepare the right-hand side, or raise ``FieldError`` if it evaluates to ciphertext."""
         __traceback_hide__ = True
         right = super().get_prep_lookup()  # type: ignore[misc]  # a mixin
         field = sealed_field(right) if hasattr(right, "resolve_expression") else None
         if field is not None:
             raise FieldError(
-                f"{label_of(field)} is encrypted: a column that is not would equal none of its stored"
-                f' values. Fetch them first: list(….values_list("{field.name}", flat=True)).'
+                f"{label_of(field)} is encrypted, so its stored values never equal those of a"
+                f' plaintext column. Fetch them first: list(….values_list("{field.name}",'
+                " flat=True))."
             )
         return right
 
 
 class ClearExact(_OfClearValues, Exact):
-    """Equality with a clear value."""
+    """Django's ``exact`` lookup, extended to reject a comparison with an encrypted column."""
 
 
 class ClearIn(_OfClearValues, In):
-    """Any of several clear values."""
+    """Django's ``in`` lookup, extended to reject a subquery of an encrypted column."""
 
 
 def register() -> None:
-    """Let every field use these in place of Django's; look-ups of the project's own stay."""
+    """Replace Django's ``exact`` and ``in`` lookups, unless the project has replaced them."""
     known = Field.get_class_lookups()
     if known["exact"] is Exact:
         Field.register_lookup(ClearExact)

@@ -1,9 +1,10 @@
 """Key rotation: re-encrypt stored values while the system runs, and destroy unused keys.
 
-A source is whatever holds sealed values: a column of a model, or what another app registers. One pass walks
-it in batches by primary key and writes only where the stored text is still the one that was read. Progress
-is not recorded: the stored text names its key, so a run that was killed resumes where it stopped. A
-run is done when a count finds nothing left, not when it reached the end.
+A *source* is anything that holds encrypted values: a model field, or an object that another app
+registers. Each pass reads the source in batches by primary key, and writes a value only if it has
+not changed since it was read. Progress is not recorded, because each stored value contains its key
+id, so an interrupted run can simply be started again. A run is complete when a count finds no
+remaining values.
 """
 
 from __future__ import annotations
@@ -56,23 +57,23 @@ from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.queries import stored_text
 from django_outbox.encryption.survey import Survey, locations_of, survey
 
-# What a source is, and what it says of its values.
+# The interface of a source, and the data that it returns.
 
 
 @dataclass(frozen=True, slots=True)
 class Census:
-    """How many values a source holds, by the key each names. Values that are NULL do not count."""
+    """The number of values in a source, by key id. NULL values are not counted."""
 
     kids: Mapping[str, int] = field(default_factory=dict)
     index_kids: Mapping[str, int] = field(default_factory=dict)
-    #: In clear, or too damaged to name a key.
+    #: Values that are plaintext, or are too damaged to contain a key id.
     keyless: int = 0
-    #: Sealed, but without the tag that the source's blind index needs.
+    #: Encrypted values that lack the tag for the source's blind index.
     untagged: int = 0
 
     @property
     def total(self) -> int:
-        """All values."""
+        """The total number of values, with or without a key."""
         return sum(self.kids.values()) + self.keyless
 
 
@@ -90,18 +91,19 @@ Failure = UnchangedRow
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The result of one batch. ``after`` is where the next begins; None when there is none."""
+    """The result of one batch. ``after`` is where the next batch starts, or None at the end."""
 
     after: Any
     changed: int = 0
-    #: Written by somebody else between reading and writing; the next pass looks again.
+    #: Values that another process changed between the read and the write. The next pass retries
+    #: them.
     raced: int = 0
     failures: tuple[UnchangedRow, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """The options of one run over a source. ``index``: new tags too, under the primary index key."""
+    """The options for re-encrypting one source. If ``index`` is true, tags are recomputed too."""
 
     using: str = "default"
     index: bool = False
@@ -111,31 +113,45 @@ class Task:
 
 
 class Source(Protocol):
-    """Something that holds sealed values and can give them the primary key.
+    """The interface of an object that holds encrypted values and can re-encrypt them.
 
-    Each call is a unit of its own: ``step`` reads at most ``task.limit`` values above ``after``, and
-    either writes a new one or leaves the old one whole.
+    Each method call must be independent of the others. ``step()`` must either replace a value
+    completely or leave it unchanged.
     """
 
     name: str
 
     def databases(self) -> Iterable[str]:
-        """The aliases of the databases that hold values of this source.
+        """Return the aliases of the databases that hold values of this source.
 
-        In a project with tenants, this is called once with no tenant active and once for each tenant.
+        In a project with tenants, this is called once with no tenant active and once for each
+        tenant.
         """
         ...
 
     def census(self, using: str) -> Census:
-        """Count the values by the keys that they name."""
+        """Count the stored values by key id.
+
+        :param using: The database alias.
+        :returns: The counts.
+        """
         ...
 
     def remaining(self, task: Task) -> int:
-        """Count the values that are not yet as the task wants them."""
+        """Count the values that still need to be re-encrypted.
+
+        :param task: The options of the run, including the database alias ``task.using``.
+        :returns: The number of values.
+        """
         ...
 
     def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the next batch above ``after`` (None: from the start)."""
+        """Re-encrypt the next batch of at most ``task.limit`` values with the primary key.
+
+        :param task: The options of the run.
+        :param after: The ``after`` attribute of the previous result, or None for the first batch.
+        :returns: The result of the batch.
+        """
         ...
 
 
@@ -143,21 +159,23 @@ _registered: dict[str, Source] = {}
 
 
 def register_source(source: Source) -> None:
-    """Let ``outbox_keys`` and ``outbox_reencrypt`` reach values that no model field holds.
+    """Make ``outbox_keys`` and ``outbox_reencrypt`` process values stored outside model fields.
 
-    For an app's ``ready()``. Registering the same name again replaces the source.
+    Call this function from your app's ``ready()`` method.
+
+    :param source: The object that holds the values. It replaces any source with the same name.
     """
     _registered[source.name] = source
 
 
 def sources() -> list[Source]:
-    """Every encrypted field of every model, by its label, and what was registered."""
+    """Return a source for each encrypted field, sorted by name, and the registered sources."""
     columns = [FieldSource(each) for each in encrypted_fields()]
     return [*sorted(columns, key=lambda source: source.name), *_registered.values()]
 
 
 def is_on(source: Source, alias: str) -> bool:
-    """Whether the database of this alias holds values of the source, and is no replica."""
+    """Return whether this database holds values of the source and is not a replica."""
     return any(database_identity(using) == database_identity(alias) for using in source.databases())
 
 
@@ -169,7 +187,7 @@ _MAX_PASSES = 10
 
 @dataclass(slots=True)
 class Result:
-    """The result of a whole run, which is done when nothing is left."""
+    """The result of re-encrypting one source. The run is complete if ``left`` is 0."""
 
     changed: int = 0
     raced: int = 0
@@ -223,8 +241,8 @@ def census(surveyed: Survey | None = None) -> dict[str, dict[str, Census]]:
 
 # Destroy a key.
 
-#: Seconds after which every process has noticed that a key was given up, and has committed what it
-#: sealed right before.
+#: Seconds until every process has noticed that a key is destroyed, and has committed the values
+#: that it encrypted just before.
 NOTICED_AFTER = fingerprints.KNOWN_FOR + 30
 
 
@@ -235,16 +253,23 @@ def destroy(
     *,
     ignore: Collection[str] = (),
 ) -> Key:
-    """Destroy a key: its fingerprint stays, so that the id cannot come back unnoticed.
+    """Mark a key as destroyed, and return the entry that replaces it in the keyring.
 
-    Processes with an older keyring may still seal under it. So it is marked first, and counted again
-    when all of them have noticed: ``wait`` is called with the seconds that takes.
+    Processes with an older keyring may still encrypt with the key. This function therefore marks
+    the key, waits until every process has noticed, and counts the key's values again. An operator
+    must then remove the key from the keyring. The fingerprint is kept, to detect if the key
+    returns.
 
-    Returns what is to stand in the keyring in its place; the key itself is removed there, by a
-    person. Raises ``StillInUse`` while one value names it or a table cannot be inspected
-    (``ignore`` names those to accept), ``KeyringError`` for the primary key; then,
-    and when it is interrupted, the key is as it was. Killed, it leaves a key that seals nothing and
-    still opens: run again, it ends its work or takes the mark back.
+    If the function raises or is interrupted, it removes the mark. If the process is killed, the key
+    can still decrypt but not encrypt, until another run finishes or removes the mark.
+
+    :param ring_name: The name of the keyring.
+    :param kid: The id of the key.
+    :param wait: A function that waits for the given number of seconds.
+    :param ignore: The names of schemas, databases or sources that need not be inspected.
+    :raises StillInUse: If a value uses the key, or a table cannot be inspected.
+    :raises KeyringError: If the key is the primary key.
+    :raises UnknownKey: If the key is not in the keyring.
     """
     ring = conf.keyring(ring_name)
     key = ring.keys.get(kid)
@@ -252,11 +277,11 @@ def destroy(
         raise UnknownKey("is not in the keyring.", kid=kid, place=ring_name)
     if key.state is KeyState.PRIMARY:
         raise KeyringError(
-            "is the primary key. Make another one primary first.", kid=kid, place=ring_name
+            "is the primary key. Make another key primary first.", kid=kid, place=ring_name
         )
     marked = locations_of(KeyFingerprint)
     try:
-        # Before the mark too: whoever rightly seals under the key is not to be stopped.
+        # Check before marking too, so that processes that still need the key are not stopped.
         _refuse_used(ring_name, kid, ignore)
         for location in marked:
             with location.entered():
@@ -283,8 +308,8 @@ def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
         where = ", ".join(f"{name} {count:,}" for name, count in in_use.items() if count)
         option = " --index" if ring_name == conf.INDEX else ""
         raise StillInUse(
-            f"is in use: {where}. Run outbox_reencrypt{option} first. What it leaves alone, published"
-            " messages for example, has to be pruned.",
+            f"is in use: {where}. Run outbox_reencrypt{option} first, and prune the rows that"
+            " it skips, such as published messages.",
             kid=kid,
             place=ring_name,
         )
@@ -297,16 +322,16 @@ def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
         )
 
 
-# A model's encrypted column as a source of sealed values.
+# The source for a model's encrypted column.
 
-#: How often a batch is tried that a deadlock or a lock timeout ended.
+#: The maximum number of attempts for a batch that fails with a deadlock or a lock timeout.
 _TRIES = 6
-#: Rows at either end of a table that are looked at where all of them would take too long.
+#: The number of rows to sample from each end of a table when a full scan would take too long.
 _SAMPLE = 500
 
 
 class FieldSource:
-    """One encrypted field. Batches go by primary key; a write compares with what was read."""
+    """The ``Source`` for the values of one encrypted model field."""
 
     def __init__(self, field: EncryptedField) -> None:
         self.field = field
@@ -316,11 +341,11 @@ class FieldSource:
         self._stored = stored_text(field)
 
     def databases(self) -> Iterable[str]:
-        """Where the model's table is."""
+        """Return the aliases of the databases that have the model's table."""
         return databases_with(self.field.model)
 
     def census(self, using: str) -> Census:
-        """Count by the ids that the stored texts begin with. Opens nothing, unless some may be clear."""
+        """Count the values by key id. Values are decrypted only if the column allows plaintext."""
         kids: Counter[str] = Counter()
         index_kids: Counter[str] = Counter()
         untagged = 0
@@ -334,7 +359,7 @@ class FieldSource:
         return Census(dict(kids), dict(index_kids), keyless, untagged)
 
     def _count_by_kids(self, using: str) -> Iterator[tuple[str, str, int]]:
-        """The ids of the keys and index keys that values name, and how many values do."""
+        """Yield (key id, index key id, number of values). A combination may occur repeatedly."""
         __traceback_hide__ = True
         rows = self._rows(using).order_by()
         if allows_plaintext(self.field.seal_context):
@@ -374,7 +399,9 @@ class FieldSource:
             except EncryptionError as error:
                 failures.append(UnchangedRow(pk, str(error)))
             except (ValidationError, ValueError, TypeError):
-                failures.append(UnchangedRow(pk, "a clear value that is none of the field's type."))
+                failures.append(
+                    UnchangedRow(pk, "the plaintext is not valid for the field's type.")
+                )
         changed, raced = len(changes), 0
         if not task.dry_run:
             # On MongoDB a refused value would not roll back the rest of its batch.
@@ -390,7 +417,7 @@ class FieldSource:
     # Reading.
 
     def stored(self, using: str, *, sample: bool = False) -> Iterator[str]:
-        """The stored texts, unopened: all, or those of the table's first and last rows."""
+        """Yield the stored texts without decrypting. ``sample`` reads only the table's two ends."""
         if sample:
             rows = all_rows(self.field.model, using).values_list("pk", self._stored)
             # NULL is skipped here: filtering a sparse column would make the database scan the table.
@@ -423,9 +450,9 @@ class FieldSource:
                 yield _kids_in(raw)[0], True
 
     def has_wrong_tag(self, raw: str, using: str) -> bool:
-        """Whether look-ups miss this value: it has no tag, or one that other normalisers made.
+        """Return whether lookups miss this value because its index tag is missing or outdated.
 
-        Clear and unreadable values are for others to report.
+        Return False for plaintext and unreadable values, which are reported elsewhere.
         """
         __traceback_hide__ = True
         index = self.field.blind_index
@@ -438,9 +465,10 @@ class FieldSource:
         return crypto.parse(raw).tag not in index.tags(text, using)
 
     def _has_to_open(self, task: Task) -> bool:
-        """Whether values that name the primary keys still have to be opened to know that they are current.
+        """Return whether values that already have the primary key's id must be decrypted too.
 
-        A tag by other normalisers looks like a right one, and a clear value may look like a sealed one.
+        Only decryption reveals a tag that was made with other normalisers, or plaintext that looks
+        like ciphertext.
         """
         makes_tags = task.index and self.field.blind_index is not None
         return makes_tags or allows_plaintext(self.field.seal_context)
@@ -455,7 +483,7 @@ class FieldSource:
         return rows.exclude(**{f"{self.field.name}__isnull": True})
 
     def _names_primary_keys(self, task: Task) -> Q:
-        """Whether a value names the keys that the task wants."""
+        """Return a condition that matches values which already use the current primary keys."""
         current = _token_starts_with(self._stored, crypto.header(keyring().primary.kid))
         if not task.index:
             return current
@@ -479,7 +507,8 @@ class FieldSource:
             renew_tag = task.index or field.original_context is not None
         else:
             raise PlaintextFound(
-                'a clear value. Name the field in OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"] to seal it.'
+                "the value is plaintext. To encrypt it, list the field in"
+                ' OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'
             )
         if renew_tag:
             index = field.blind_index
@@ -488,7 +517,7 @@ class FieldSource:
         return seal(plaintext, key, context, tag)
 
     def _write(self, changes: list[Change], using: str) -> tuple[int, list[UnchangedRow]]:
-        """Returns how many values others had written meanwhile, and those that were refused."""
+        """Write the changes. Return the number of concurrent changes, and the rejected rows."""
         __traceback_hide__ = True
         for attempt in range(1, _TRIES + 1):
             try:
@@ -504,15 +533,15 @@ class FieldSource:
                 more_raced, more_failures = self._write(changes[middle:], using)
                 return raced + more_raced, failures + more_failures
             except OperationalError:
-                # A deadlock or lock timeout took the whole batch back: nothing is half done.
+                # A deadlock or lock timeout rolled back the whole batch, so it is safe to retry.
                 if attempt == _TRIES:
                     raise
         raise AssertionError("unreachable")
 
     def _update(self, changes: list[Change], using: str) -> int:
-        """Write each value where the column still holds the text that was read. Returns how many.
+        """Write each value whose column has not changed since it was read, and return the count.
 
-        Every new text is opened on its way: nothing is written that cannot be read.
+        Each new ciphertext is decrypted before it is written, to verify that it can be read.
         """
         __traceback_hide__ = True
         batches = in_statements(changes, lambda change: 2 * len(change.old or ""))
@@ -520,13 +549,13 @@ class FieldSource:
 
 
 def _batch(rows: Any, after: Any, limit: int) -> list[Any]:
-    """The next rows by primary key, which is their first column."""
+    """Return the next rows in primary key order. The primary key must be the first column."""
     if after is not None:
         rows = rows.filter(pk__gt=after)
     return list(rows.order_by("pk")[:limit])
 
 
-# How a stored text names its keys: ``[<index kid>:<32 hex>|]ob1.g.<kid>.…``.
+# Extract the key ids from a stored value: ``[<index kid>:<32 hex>|]ob1.g.<kid>.…``.
 #
 # Django resolves and compiles a subexpression again wherever it occurs. Cutting off the separator after an id
 # would need a condition that repeats several, so that is left to Python.
@@ -538,7 +567,7 @@ def _kids_in(raw: str) -> tuple[str, str]:
 
 
 def _bar(stored: Any) -> Any:
-    """The position of the bar after a tag; 0 where there is none."""
+    """Return an expression for the position of the ``|`` after the tag, or 0 without a tag."""
     head = Substr(stored, 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
     return StrIndex(head, Value(crypto.AFTER_TAG))
 
@@ -548,13 +577,13 @@ def _token_starts_with(stored: Any, prefix: str) -> Q:
 
 
 def _kid_and_dot(stored: Any) -> Any:
-    """``<kid>.``; empty for a text that is no token."""
+    """Return an expression for ``<kid>.``, which is empty if the text is not encrypted."""
     rest = Substr(stored, _bar(stored) + (len(crypto.PREFIX) + 1), KID_LENGTH + 1)
     kid = Substr(rest, 1, StrIndex(rest, Value(".")))
     return Case(When(_token_starts_with(stored, crypto.PREFIX), then=kid), default=Value(""))
 
 
 def _index_kid_and_colon(stored: Any) -> Any:
-    """``<index kid>:``; empty for a text without a tag."""
+    """Return an expression for ``<index kid>:``, which is empty if the text has no tag."""
     tag = Substr(stored, 1, _bar(stored))
     return Substr(stored, 1, StrIndex(tag, Value(":")))

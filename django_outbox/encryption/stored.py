@@ -1,4 +1,4 @@
-"""The import path that pickled rows in caches name for unopened values."""
+"""Re-export the placeholder classes, because cached pickles refer to them by this import path."""
 
 from django_outbox.encryption.masking import SavedMask, StoredValue, Undecryptable, stored_values
 

@@ -16,7 +16,7 @@ from django_outbox.encryption.tenancy import detected
 
 
 class Locatable(Protocol):
-    """The part of a source that says where its values are."""
+    """The part of the ``Source`` interface that says which databases hold the values."""
 
     name: str
 
@@ -27,7 +27,7 @@ class Locatable(Protocol):
 
 @runtime_checkable
 class Inspectable(Protocol):
-    """What a source can offer in addition, so that the key commands can verify its counts."""
+    """Optional attributes of a source, which let the key commands verify its value counts."""
 
     #: The models and columns that hold the values.
     columns: Sequence[tuple[type[Model], str]]
@@ -44,7 +44,7 @@ class Inspectable(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A place whose values were not counted."""
+    """A table, schema or database whose encrypted values could not be counted."""
 
     source: str
     problem: str
@@ -58,7 +58,7 @@ class Gap:
 
 @dataclass(slots=True)
 class Survey:
-    """The locations of each source's values, with every table listed once, and the gaps."""
+    """The tables that hold each source's values, and the places that could not be inspected."""
 
     found: dict[str, list[Location]] = field(default_factory=lambda: defaultdict(list))
     gaps: list[Gap] = field(default_factory=list)

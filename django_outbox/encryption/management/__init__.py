@@ -1,7 +1,7 @@
-"""Database errors in the commands for keys: one sentence, and no traceback.
+"""Helpers that the key management commands share.
 
-The outbox's commands have one of their own, which knows the errors of each database; this app can be used
-without the outbox.
+The outbox's commands have their own handler for database errors. It is not used here, because this
+app must work without the outbox.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ def add_ignore_argument(parser: ArgumentParser) -> None:
 
 @contextmanager
 def database_errors_in_words() -> Iterator[None]:
-    """Raise ``CommandError`` for a database that is away, takes no writes, or has no tables yet.
+    """Turn the error of an unreachable, read-only or unmigrated database into ``CommandError``.
 
-    Also a decorator.
+    This works as a context manager and as a decorator.
     """
     try:
         yield
     except (InterfaceError, InternalError, OperationalError, ProgrammingError) as error:
-        # The driver's first line names servers and tables. What it says of rows comes below.
+        # The first line of the driver's error names servers and tables. Later lines may quote rows.
         reason = str(error).partition("\n")[0]
         raise CommandError(
-            f"The database does not answer, takes no writes, or is to be migrated: {reason}"
+            f"The database is unreachable, is read-only, or has not been migrated: {reason}"
         ) from error

@@ -1,4 +1,4 @@
-"""Django's ``dumpdata``, with encrypted fields as their tokens."""
+"""Django's ``dumpdata`` command, extended to write encrypted fields as ciphertext."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from django_outbox.encryption.masking import opened_values, stored_values
 
 
 class Command(DumpData):
-    """Dumps hold tokens, unopened, so that no key is needed and nothing leaks."""
+    """Dump encrypted fields as ciphertext, so that the dump needs no key and reveals no value."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Django's, and ``--plaintext``."""
+        """Add ``--plaintext`` to Django's arguments."""
         super().add_arguments(parser)
         parser.add_argument(
             "--plaintext",
             action="store_true",
-            help="Open encrypted fields and dump their values in clear.",
+            help="Decrypt encrypted fields and dump their values in plaintext.",
         )
 
     def handle(self, *app_labels: Any, plaintext: bool = False, **options: Any) -> Any:
-        """Dump inside ``stored_values()`` unless clear values were asked for: then all have to open."""
+        """Dump the data. With ``--plaintext``, fail if any value cannot be decrypted."""
         with opened_values() if plaintext else stored_values():
             return super().handle(*app_labels, **options)

@@ -1,4 +1,4 @@
-"""Django's ``loaddata``, taking encrypted fields as tokens where a dump has them so."""
+"""Django's ``loaddata`` command, extended to accept ciphertext for encrypted fields."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from django_outbox.encryption.masking import stored_values
 
 
 class Command(LoadData):
-    """A token is opened to prove that it belongs there and written as it is; clear text is sealed."""
+    """Load fixtures. Ciphertext is verified and saved unchanged, and plaintext is encrypted."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Django's, and ``--plaintext``."""
+        """Add ``--plaintext`` to Django's arguments."""
         super().add_arguments(parser)
         parser.add_argument(
             "--plaintext",
             action="store_true",
-            help="Take every value of an encrypted field as clear text, tokens too.",
+            help="Treat every value of an encrypted field as plaintext, even if it looks"
+            " encrypted.",
         )
 
     def handle(self, *fixture_labels: Any, plaintext: bool = False, **options: Any) -> Any:
-        """Load inside ``stored_values()`` unless all values are said to be clear."""
+        """Load the fixtures. With ``--plaintext``, treat every value as plaintext."""
         # Each database records its own fingerprints, under its own row ids, when it is migrated.
         options["exclude"] = [*options["exclude"], "django_outbox_encryption.KeyFingerprint"]
         with nullcontext() if plaintext else stored_values():

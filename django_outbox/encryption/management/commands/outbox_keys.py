@@ -1,4 +1,4 @@
-"""``outbox_keys``: make, look at, export and give up keys."""
+"""The ``outbox_keys`` command, which generates, lists, exports and destroys keys."""
 
 from __future__ import annotations
 
@@ -25,47 +25,55 @@ from django_outbox.encryption.tenancy import UnknownTenant
 
 
 class Command(BaseCommand):
-    """Parses, calls and prints. Works without keys, tables or valid settings where it can."""
+    """Manage encryption keys. System checks are skipped, so it can run before keys are set up."""
 
-    help = "Make a key, see which keys are in use, export a topic's key, give a key up."
+    help = "Generate a key, show which keys are in use, export a topic's key, or destroy a key."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """One sub-command each."""
+        """Add the subcommands ``generate``, ``status``, ``export`` and ``destroy``."""
         actions = parser.add_subparsers(dest="action", required=True)
         generate = actions.add_parser("generate", help="print a new random key as a keyring entry")
-        generate.add_argument("--kid", help="the key's id; today's date unless given")
+        generate.add_argument("--kid", help="the id of the new key (default: today's date)")
         generate.add_argument(
             "--state",
             choices=[KeyState.PRIMARY.value, KeyState.RETIRED.value],
             default=KeyState.PRIMARY.value,
-            help="primary seals (the default); retired opens and searches",
+            help="a primary key encrypts (the default); a retired key only decrypts and searches",
         )
-        status = actions.add_parser("status", help="the keys, and how many values name each")
-        status.add_argument("--json", action="store_true", help="for programs")
+        status = actions.add_parser(
+            "status", help="list the keys and count the values that use each key"
+        )
+        status.add_argument("--json", action="store_true", help="print the report as JSON")
         add_ignore_argument(status)
         export = actions.add_parser(
-            "export", help="print a topic's key as a JWK; whoever has it opens the topic's members"
+            "export",
+            help="print a topic's key as a JWK; its holder can decrypt and encrypt the topic's"
+            " personal fields",
         )
         export.add_argument("--topic", required=True)
-        export.add_argument("--kid", help="the root key's id; the primary one's unless given")
+        export.add_argument(
+            "--kid",
+            help="the id of the key to derive the topic's key from (default: the primary key)",
+        )
         export.add_argument(
             "--for",
             dest="recipient",
             default="",
-            help="the service that gets it, which status then names until it has the next key too",
+            help="the service that receives the key; status then shows which keys that service"
+            " lacks",
         )
         destroy = actions.add_parser(
-            "destroy", help="give a key up for ever; refused while a value names it"
+            "destroy", help="destroy a key permanently; refused while a stored value uses the key"
         )
-        # Another name than --kid of the others: call_command() would mix them up.
+        # This must not be named "kid", because call_command() would confuse it with --kid.
         destroy.add_argument("given_up", metavar="KID")
         destroy.add_argument("--ring", choices=conf.RINGS, default=conf.DEFAULT)
         add_ignore_argument(destroy)
 
     @database_errors_in_words()
     def handle(self, *args: Any, action: str, **options: Any) -> None:
-        """Call what the sub-command names."""
+        """Run the selected subcommand."""
         try:
             match action:
                 case "generate":
@@ -80,23 +88,23 @@ class Command(BaseCommand):
             raise CommandError(str(error)) from None
 
     def generate(self, kid: str | None, state: KeyState) -> None:
-        """A key from the operating system's random source."""
+        """Print a new key, generated from the operating system's random source."""
         kid = kid or f"{datetime.now(UTC):%Y%m%d}"
         key = Key.of(kid, os.urandom(KEY_BYTES), state)
         self.stdout.write(entry_of(key))
         self.stderr.write(
-            "Keep it where backups of the database are not, and add it to the keyring."
+            "Add this key to the keyring. Store it separately from your database backups."
         )
 
     def export(self, topic: str, kid: str | None, recipient: str) -> None:
-        """Print the topic's key, and note who gets it."""
+        """Print the topic's key, and record the recipient if one is given."""
         jwk = jwe.exported_jwk(conf.keyring(), topic, kid)
         if recipient:
             ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
         self.stdout.write(json.dumps(jwk))
 
     def status(self, *, as_json: bool, ignore: Collection[str] = ()) -> None:
-        """Print what there is. Fails where something is wrong."""
+        """Print the key report, and raise ``CommandError`` if it lists problems."""
         report = key_report(ignore=ignore)
         if as_json:
             self.stdout.write(json.dumps(asdict(report), default=str, indent=2))
@@ -106,22 +114,23 @@ class Command(BaseCommand):
             raise CommandError("; ".join(report.problems))
 
     def destroy(self, ring: str, kid: str, ignore: Collection[str] = ()) -> None:
-        """Mark it destroyed, and say what has to be done by hand."""
+        """Mark the key as destroyed, and print the steps that the operator must do next."""
 
         def wait(seconds: float) -> None:
             self.stderr.write(
-                f"No value names {kid!r}. Waiting {seconds:.0f} seconds, until processes with an older"
-                " keyring have noticed that they may not seal under it; then counting again."
+                f"No value uses {kid!r}. Waiting {seconds:.0f} seconds, so that processes"
+                " with an older keyring stop encrypting with it. The values are then counted"
+                " again."
             )
             try:
                 time.sleep(seconds)
             finally:
-                # Idle for so long, a connection may have been ended on the way to the server.
+                # The server or a proxy may have closed the idle connection during the wait.
                 close_old_connections()
 
         tombstone = rotation.destroy(ring, kid, wait, ignore=ignore)
         self.stdout.write(
-            f"No value names {kid!r}. Put this in its place in the keyring {ring!r}, everywhere. When"
-            " outbox_keys status then finds no value that names it, destroy every copy of the key:\n"
-            f"{entry_of(tombstone)}"
+            f"No value uses {kid!r}. Replace its entry in the keyring {ring!r} with the line"
+            " below, everywhere. If outbox_keys status then finds no value that uses the"
+            f" key, destroy every copy of the key:\n{entry_of(tombstone)}"
         )

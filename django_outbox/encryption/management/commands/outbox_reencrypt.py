@@ -1,4 +1,4 @@
-"""``outbox_reencrypt``: give every sealed value the primary key."""
+"""The ``outbox_reencrypt`` command, which re-encrypts stored values with the primary key."""
 
 from __future__ import annotations
 
@@ -19,42 +19,52 @@ from django_outbox.encryption.locations import Location
 from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
 from django_outbox.encryption.survey import survey, tables_of
 
-#: How many failed rows are named; the rest is counted.
+#: The maximum number of failed rows to list. Further rows are only counted.
 _NAMED = 20
 
 
 class Command(BaseCommand):
-    """Parses, calls and prints. May be stopped at any moment and started again."""
+    """Re-encrypt stored values. The command can be stopped at any time and started again."""
 
     help = (
-        "Seal every value under the primary key, clear values of ALLOW_PLAINTEXT fields too. Safe"
-        " while the system runs; fails while one value is left."
+        "Re-encrypt every value with the primary key, and encrypt the plaintext of fields in"
+        " ALLOW_PLAINTEXT. Safe to run while the application is running. Fails if any value"
+        " is left."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """The sources, the database, and the size of batches and pauses."""
+        """Add the arguments that select the sources and the database, and control the batches."""
         parser.add_argument(
             "sources",
             nargs="*",
             metavar="SOURCE",
-            help="app.model.field, app.model, app, or a registered source; everything unless given",
+            help="app.model.field, app.model, app, or a registered source (default: all)",
         )
-        parser.add_argument("--index", action="store_true", help="new blind-index tags too")
-        parser.add_argument("--dry-run", action="store_true", help="open and count, write nothing")
+        parser.add_argument("--index", action="store_true", help="also recompute the blind indexes")
         parser.add_argument(
-            "--database", choices=list(connections), help="one database alias; all unless given"
+            "--dry-run", action="store_true", help="decrypt and count the values, but write nothing"
         )
-        parser.add_argument("--batch-size", type=int, default=500, help="rows a transaction (500)")
         parser.add_argument(
-            "--pause", type=float, default=0.0, help="seconds to wait between batches (0)"
+            "--database",
+            choices=list(connections),
+            help="the database alias to process (default: all)",
+        )
+        parser.add_argument(
+            "--batch-size",
+            type=int,
+            default=500,
+            help="the number of rows per transaction (default: 500)",
+        )
+        parser.add_argument(
+            "--pause", type=float, default=0.0, help="seconds to wait between batches (default: 0)"
         )
         add_ignore_argument(parser)
 
     @database_errors_in_words()
     def handle(self, *args: Any, sources: list[str], **options: Any) -> None:
-        """Run each source on each database; fail if anything is left."""
+        """Re-encrypt each source in each database, and fail if any value is left."""
         if options["batch_size"] < 1 or options["pause"] < 0:
-            raise CommandError("--batch-size must be at least 1, and --pause not below 0.")
+            raise CommandError("--batch-size must be at least 1, and --pause must not be negative.")
         rings = _rings()
         wanted = options["database"]
         task = rotation.Task(
@@ -73,8 +83,8 @@ class Command(BaseCommand):
         ]
         if wanted is not None and not tasks:
             raise CommandError(
-                f"The database {wanted!r} holds no values of these sources. A replica gets"
-                " them from the one that it follows."
+                f"The database {wanted!r} holds no values of these sources. If it is a"
+                " replica, run the command on its primary database."
             )
         failed = _try_primary_key(tasks, rings)
         problems = [*map(str, surveyed.gaps), *(f"{each} {each.HINT}" for each in failed)]
@@ -94,19 +104,19 @@ class Command(BaseCommand):
                     problems.append(f"{source.name}: {error}")
                 problems += map(str, find_unreadable(source, location.alias, rings))
         if left and not options["dry_run"]:
-            problems.append(f"Not done: {left:,} values are left. They are named above.")
+            problems.append(f"Not done: {left:,} values are left. See the rows listed above.")
         if problems:
             raise CommandError("\n".join(problems))
 
     def run(self, source: rotation.Source, task: rotation.Task, verbosity: int, where: str) -> int:
-        """One source on one database. Returns how many values are left."""
+        """Re-encrypt one source in one database, and return the number of values left."""
 
         def report(step: rotation.Step) -> None:
             if verbosity > 1:
-                self.stdout.write(f"  up to {step.after}: {step.changed:,} sealed")
+                self.stdout.write(f"  up to {step.after}: {step.changed:,} re-encrypted")
 
         result = rotation.reencrypt(source, task, report)
-        verb = "would be sealed anew" if task.dry_run else "sealed anew"
+        verb = "would be re-encrypted" if task.dry_run else "re-encrypted"
         self.stdout.write(
             f"{source.name} ({where}): {result.changed:,} {verb}, {result.left:,} left"
         )
@@ -138,7 +148,7 @@ def _try_primary_key(
 
 
 def _rings() -> list[Keyring]:
-    """The rings that are there. One that is missing is an error where a value needs it."""
+    """Return the keyrings that can be loaded. A missing one is reported when a value needs it."""
     rings: list[Keyring] = []
     for name in conf.RINGS:
         with suppress(EncryptionError):
@@ -156,6 +166,6 @@ def _selected(names: list[str]) -> list[rotation.Source]:
         found = [s for s in sources if f"{s.name.lower()}.".startswith(f"{wanted}.")]
         if not found:
             known = ", ".join(source.name for source in sources)
-            raise CommandError(f"{name!r} holds no sealed values. Sources: {known}.")
+            raise CommandError(f"{name!r} holds no encrypted values. Sources: {known}.")
         chosen += [source for source in found if source not in chosen]
     return chosen
