@@ -203,7 +203,8 @@ def test_with_the_masking_filter_an_exception_page_shows_no_value_of_djangos_fra
     client.raise_request_exception = False
     text = client.get("/fails/", {"q": "1"}).content.decode()
     assert "apply_converters" in text
-    assert "a clear value stands in the encrypted column" in text
+    assert "PlaintextFound" in text
+    assert "ALLOW_PLAINTEXT" in text
     assert SECRET not in text
     text = client.post("/fails/", {"tax_id": SECRET, "pin": SECRET}).content.decode()
     assert "pin" in text

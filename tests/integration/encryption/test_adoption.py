@@ -70,7 +70,7 @@ def write_clear(pk: int, value: str) -> None:
 def test_an_index_over_a_field_that_is_encrypted_later_is_refused_with_the_way_out(
     clear_table: ProjectState,
 ):
-    with pytest.raises(FieldError, match="Put the AlterField of the one before the AddField"):
+    with pytest.raises(FieldError, match=r"AlterField.*AddField"):
         migrate(clear_table, ADOPT[::-1])
 
 

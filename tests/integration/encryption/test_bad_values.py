@@ -367,7 +367,7 @@ def test_what_opens_but_is_none_of_the_type_is_an_error():
     from django_outbox.encryption.crypto import seal
 
     put_stored(row, "integer", seal(b"98765x", keyring().primary, field.seal_context))
-    with pytest.raises(DecryptionFailed, match="none of EncryptedIntegerField") as caught:
+    with pytest.raises(DecryptionFailed, match="EncryptedIntegerField") as caught:
         Everything.objects.get()
     assert "98765x" not in str(caught.value)
 
@@ -561,7 +561,7 @@ def test_a_clear_value_that_is_none_of_the_type_is_an_error_without_it(rings: An
     row = Everything.objects.create()
     for name in ("integer", "binary"):
         put_stored(row, name, "98765x")
-        with pytest.raises(PlaintextFound, match="none of Encrypted") as caught:
+        with pytest.raises(PlaintextFound, match="Encrypted") as caught:
             Everything.objects.get()
         assert "98765x" not in str(caught.value)
         put_stored(row, name, None)

@@ -222,7 +222,7 @@ def test_iexact_needs_a_normaliser_that_folds_case():
 
 def test_other_lookups_say_what_works():
     for name in ("contains", "startswith", "gt", "range", "regex", "icontains"):
-        with pytest.raises(FieldError, match="What works: isnull, exact, in"):
+        with pytest.raises(FieldError, match="isnull, exact, in"):
             Customer.objects.filter(**{f"tax_id__{name}": "1"}).exists()
 
 

@@ -59,7 +59,7 @@ def test_status_counts_values_by_key_and_shows_no_secret(rings: Any):
     text = call("outbox_keys", "status")
     assert "encryptionapp.customer.tax_id (default): 1 values: a 1, index i1 1" in text
     assert "encryptionapp.everything.text (default): 1 values: b 1" in text
-    assert "encryptionapp.customer.surname (default): 1 values: in clear 1" in text
+    assert "encryptionapp.customer.surname (default): 1 values: in plaintext 1" in text
     report = json.loads(call("outbox_keys", "status", json=True))
     assert report["keys"]["default"]["a"]["state"] == "retired"
     assert report["keys"]["default"]["b"]["first_used_at"]
@@ -72,8 +72,8 @@ def test_status_counts_values_by_key_and_shows_no_secret(rings: Any):
 @pytest.mark.parametrize(
     ("default", "problem"),
     [
-        (["b"], "1 values name the key 'a', which the keyring 'default' cannot use"),
-        (["wrong a"], "another key than the one first used"),
+        (["b"], "1 values need the key 'a', which the keyring 'default' cannot use"),
+        (["wrong a"], "fingerprint"),
     ],
 )
 def test_status_fails_on_what_cannot_be_read(default: list[str], problem: str, rings: Any):
@@ -116,17 +116,15 @@ def test_status_says_which_service_was_not_given_the_next_key(rings: Any):
 
 
 def test_unknown_sources_and_silly_options_are_refused():
-    with pytest.raises(
-        CommandError, match=r"holds no sealed values.*encryptionapp\.customer\.tax_id"
-    ):
+    with pytest.raises(CommandError, match=r"crm\.customer.*encryptionapp\.customer\.tax_id"):
         call("outbox_reencrypt", "crm.customer")
     with pytest.raises(CommandError, match="batch-size"):
         call("outbox_reencrypt", batch_size=0)
 
 
 MISSING = {
-    "another sealing key": ({"default": ["wrong a"]}, "a", "another key than the one first used"),
-    "another index key": ({"index": ["wrong i1"]}, "i1", "another key than the one first used"),
+    "another sealing key": ({"default": ["wrong a"]}, "a", "fingerprint"),
+    "another index key": ({"index": ["wrong i1"]}, "i1", "fingerprint"),
     "no sealing key": ({"default": ["b"]}, "a", "is not in the keyring 'default'"),
     "no index key": ({"index": ["i2"]}, "i1", "is not in the keyring 'index'"),
 }
@@ -143,7 +141,7 @@ def test_values_whose_key_is_missing_or_another_one_are_an_error_everywhere(what
             for ring, keys in changes.items()
         }
     )
-    said = rf"encryptionapp\.customer\.tax_id \(default\): 3 values name the key '{kid}'.*{reason}"
+    said = rf"encryptionapp\.customer\.tax_id \(default\): 3 values need the key '{kid}'.*{reason}"
     for options in ({}, {"dry_run": True}):
         with pytest.raises(CommandError, match=said):
             call("outbox_reencrypt", "encryptionapp.customer.tax_id", database="default", **options)
@@ -169,7 +167,7 @@ def test_a_disabled_key_with_values_is_a_warning_and_a_destroyed_one_without_any
     rings(default=[entry("b"), entry("a", "disabled")])
     [warning] = check_fingerprints(databases=["default"])
     assert warning.id == "django_outbox_encryption.W005"
-    assert "encryptionapp.customer.notes (default): 1 values name the key 'a'" in warning.msg
+    assert "encryptionapp.customer.notes (default): 1 values need the key 'a'" in warning.msg
     rings(default=[entry("b"), entry("a", "retired")])
     row.delete()
     monkeypatch.setattr(rotation, "NOTICED_AFTER", 0)
@@ -206,7 +204,7 @@ def test_a_dry_run_says_what_would_be_done(rings: Any):
     text = call(
         "outbox_reencrypt", "encryptionapp.Customer.tax_id", dry_run=True, database="default"
     )
-    assert "encryptionapp.customer.tax_id (default): 1 would be sealed anew, 1 left" in text
+    assert "encryptionapp.customer.tax_id (default): 1 would be re-encrypted, 1 left" in text
 
 
 # dumpdata and loaddata

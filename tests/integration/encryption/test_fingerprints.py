@@ -76,7 +76,7 @@ def test_a_wrong_key_under_a_known_id_writes_nothing(ring: str, rings: Any):
         lambda: Customer.objects.bulk_create([Customer(tax_id="3")]),
         lambda: Customer.objects.update(tax_id="4"),
     ):
-        with pytest.raises(WrongKey, match="another key than the one first used"):
+        with pytest.raises(WrongKey, match="fingerprint"):
             write()
     assert list(Customer.objects.values_list("name", flat=True)) == ["first"]
     assert (stored(Customer.objects.only("pk").get(), "tax_id") or "").startswith("i1:")
@@ -108,7 +108,7 @@ def test_a_destroyed_key_that_comes_back_writes_nothing(rings: Any):
     Customer.objects.create(notes="x")
     give_up("default", "a")
     rings()
-    with pytest.raises(KeyDestroyed, match="is back in the keyring"):
+    with pytest.raises(KeyDestroyed, match="outbox_keys destroy"):
         Customer.objects.create(notes="y")
 
 
@@ -120,7 +120,7 @@ def test_a_process_with_an_old_keyring_notices_within_a_minute_that_its_key_was_
     give_up(ring, kid)
     a_minute_passes()
     for _ in range(2):
-        with pytest.raises(KeyDestroyed, match="this process has an old one"):
+        with pytest.raises(KeyDestroyed, match="outbox_keys destroy"):
             Customer.objects.create(tax_id="2")
     assert Customer.objects.only("tax_id").get().tax_id == "1"
 

@@ -29,7 +29,7 @@ def test_a_literal_in_an_expression_is_sealed_or_refused() -> None:
     Customer.objects.update(tax_id=Cast(Value("no. 2"), models.TextField()))
     assert Customer.objects.get(tax_id="2").tax_id == "no. 2"
     assert "no. 2" not in (stored(row, "tax_id") or "")
-    with pytest.raises(FieldError, match="computes no Coalesce for a new row"):
+    with pytest.raises(FieldError, match=r"MongoDB.*Coalesce"):
         Customer.objects.create(tax_id=Coalesce(Value(None), Value("no. 3")))
 
 
@@ -116,7 +116,8 @@ def test_only_text_is_sealed_in_its_place(rings: Any) -> None:
     rings(ALLOW_PLAINTEXT=["encryptionapp.everything.email"])
     assert not refusals()
     rings(ALLOW_PLAINTEXT=["encryptionapp.everything.date"])
-    assert "Everything.date cannot be sealed in its place" in refusals()
+    assert "Everything.date" in refusals()
+    assert "ALLOW_PLAINTEXT" in refusals()
 
 
 def test_an_encrypted_field_of_an_embedded_model_is_refused(monkeypatch: Any) -> None:
@@ -131,4 +132,4 @@ def test_an_encrypted_field_of_an_embedded_model_is_refused(monkeypatch: Any) ->
                 app_label = "encryptionapp"
 
         monkeypatch.setattr(checks, "apps", apps)
-        assert "inside of an embedded model" in refusals()
+        assert "Address.street" in refusals()

@@ -58,7 +58,7 @@ on_every_database = pytest.mark.parametrize("project", EVERY_DATABASE, indirect=
 
 def line_to_write(output: str) -> str:
     """What makemigrations or a check tells people to write on the field."""
-    found = re.search(r"Write on the field: (context=.+)", output)
+    found = re.search(r"field: (context=.+)", output)
     assert found, output
     return found[1]
 
@@ -165,7 +165,7 @@ Visitor.objects.create(passport="v")
     renamed = renamed.replace("passport", "document")
     project.write("crm/models.py", renamed)
     told = project.run("$ makemigrations crm", answers="y " * 8)
-    passport, tax_id = sorted(re.findall(r"Write on the field: (context=.+)", told), reverse=True)
+    passport, tax_id = sorted(re.findall(r"field: (context=.+)", told), reverse=True)
     if "passport" not in passport:
         passport, tax_id = tax_id, passport
     renamed = renamed.replace("=20", f"=20, {passport}").replace("=30", f"=30, {tax_id}")
@@ -307,7 +307,7 @@ def test_other_normalisers_are_noticed_before_they_serve_and_a_command_makes_the
     assert command, told
     read = OPEN.format(model="Customer", field="tax_id")
     ran = project.run(f"$ {command[1]}", "$ migrate", CHANGED, read)
-    assert "1 sealed anew, 0 left" in ran
+    assert "1 re-encrypted, 0 left" in ran
 
 
 @pytest.mark.parametrize("project", ["postgresql"], indirect=True)

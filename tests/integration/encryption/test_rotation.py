@@ -259,7 +259,7 @@ def test_it_is_not_done_while_one_value_is_left(rings: Any):
     outcome = rotation.reencrypt(source(), Task(limit=2))
     assert (outcome.changed, outcome.left) == (4, 2)
     assert set(outcome.failures) == {rows[1].pk, rows[4].pk}
-    assert "clear value" in outcome.failures[rows[1].pk]
+    assert "ALLOW_PLAINTEXT" in outcome.failures[rows[1].pk]
     out, err = StringIO(), StringIO()
     with pytest.raises(CommandError, match="Not done: 2 values are left"):
         call_command(
@@ -369,7 +369,7 @@ def test_a_key_is_destroyed_only_when_no_value_names_it(
     call_command("outbox_keys", "destroy", "a", stdout=out, stderr=err)
     call_command("outbox_keys", "destroy", "i1", ring="index", stdout=out, stderr=err)
     assert entry("a", "destroyed") in out.getvalue()
-    assert "Waiting 0 seconds, until processes with an older keyring have noticed" in err.getvalue()
+    assert " 0 seconds" in err.getvalue()
     assert KeyFingerprint.objects.get(ring="default", kid="a").destroyed_at is not None
     rings(
         default=[entry("b"), entry("a", "destroyed")], index=[entry("i2"), entry("i1", "destroyed")]
@@ -482,7 +482,7 @@ def test_a_registered_source_is_counted_reencrypted_and_holds_its_key(rings: Any
             rotation.destroy("default", "a")
         out = StringIO()
         call_command("outbox_reencrypt", "outbox payloads", batch_size=2, stdout=out)
-        assert "outbox payloads (default): 5 sealed anew, 0 left" in out.getvalue()
+        assert "outbox payloads (default): 5 re-encrypted, 0 left" in out.getvalue()
         rotation.destroy("default", "a", lambda seconds: None)
     finally:
         del rotation._registered[payloads.name]

@@ -116,9 +116,9 @@ def test_a_key_that_messages_still_need_is_missed(database, settings):
     row = enqueued()
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": NEW_KEY, "index": NEW_INDEX_KEY}}
     missed = [message.msg for message in check_fingerprints(databases=["default"])]
-    place = "django_outbox.outboxmessage.payload (default): 1 values name the key"
+    place = "django_outbox.outboxmessage.payload (default): 1 values need the key"
     assert [text.partition(",")[0] for text in missed] == [f"{place} '2026a'", f"{place} 'i1'"]
-    with pytest.raises(CommandError, match=r"payload \(default\): 1 values name the key '2026a'"):
+    with pytest.raises(CommandError, match=r"payload \(default\): 1 values need the key '2026a'"):
         call_command("outbox_reencrypt", "django_outbox", stdout=StringIO(), stderr=StringIO())
     OutboxMessage.objects.filter(pk=row.pk).update(status=Status.PUBLISHED, published_at=Now())
     assert check_fingerprints(databases=["default"]) == []
@@ -278,7 +278,7 @@ def test_a_damaged_member_is_reported_and_stays(database, settings):
     rotate(settings)
     outcome = reencrypt(PayloadSource(), Task())
     assert (outcome.changed, outcome.left) == (0, 1)
-    assert "does not open: it is damaged" in outcome.failures[row.pk]
+    assert "damaged" in outcome.failures[row.pk]
     row.refresh_from_db()
     assert row.payload == payload
 

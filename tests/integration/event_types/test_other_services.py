@@ -287,7 +287,8 @@ def test_a_second_key_is_added_while_the_service_runs(database, settings, tmp_pa
 def test_what_is_no_exported_key_is_found_at_start(database, settings, text):
     settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: text}}
     [error] = [each.msg for each in check_keyrings() if each.id.endswith("E002")]
-    assert "invoice.issued: is no exported key" in error
+    assert "invoice.issued: " in error
+    assert "outbox_keys export" in error
     with pytest.raises(KeyringError):
         handled(received())
 

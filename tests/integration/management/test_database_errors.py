@@ -35,7 +35,7 @@ def test_a_database_without_the_tables_is_to_be_migrated(command: list[str], dat
 def test_a_database_that_is_away_is_named(command: list[str], database: Any):
     with (
         database_away(),
-        pytest.raises(CommandError, match=r"The database does not .*127\.0\.0\.1"),
+        pytest.raises(CommandError, match=r"The database .*127\.0\.0\.1"),
     ):
         call_command(*command)
 

@@ -156,7 +156,7 @@ def test_a_retired_key_still_opens():
 
 def test_the_exported_key_of_another_service_opens_beside_a_key_of_the_same_id():
     ours = Keyring.of("default", [Key.of(KEY.kid, os.urandom(32))])
-    with pytest.raises(UnknownKey, match="another key than the one"):
+    with pytest.raises(UnknownKey, match=KEY.kid):
         open_member(sealed(), keyring=ours, **PLACE)
     exported = parse_jwks(json.dumps(exported_jwk(RING, PLACE["topic"])))
     for ring in (ours, None):
