@@ -62,8 +62,9 @@ def send_through_outbox(app: Celery) -> None:
         # An app with the same name from the same line of code means that its module was reloaded.
         if app is not known and (app.main, caller) != (known.main, (path, line)):
             raise ImproperlyConfiguredOutbox(
-                f"Calls of the Celery app {known.main!r} go through the outbox already ({path}, line {line}),"
-                f" and {app.main!r} is another one: relays know one app. Leave the other one as it is."
+                f"The Celery app {app.main!r} cannot use the outbox, because the app {known.main!r}"
+                f" already does ({path}, line {line}). Relays support only one app, so use a plain"
+                " Celery app for the other."
             )
     _installed.clear()
     _installed[app] = caller
@@ -165,6 +166,7 @@ def use_topology_queues(app: Celery, *, default: str = "") -> None:
         if default and default not in queues:
             raise ImproperlyConfiguredOutbox(
                 f"use_topology_queues(default={default!r}): OUTBOX['TOPOLOGY'] has no such queue."
+                " Add the queue there, or correct the name."
             )
         known = sender.conf.task_queues or ()
         if isinstance(known, Mapping):

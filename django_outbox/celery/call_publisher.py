@@ -109,7 +109,7 @@ class CallPublisher(TaskPublisher):
         if call.expires is not None:
             left = (call.expires - datetime.now(UTC)).total_seconds()
             if left <= 0:
-                return Receipt(message.id, Outcome.EXPIRED, "its time was over")
+                return Receipt(message.id, Outcome.EXPIRED, "the task expired before it was sent")
             if properties.get("expiration") is not None:
                 properties["expiration"] = str(int(left * 1000))
         properties["message_id"] = str(message.id)

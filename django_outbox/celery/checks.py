@@ -145,19 +145,19 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def no_celery_app() -> checks.Warning:
     return checks.Warning(
-        "OUTBOX['CELERY'] is set, but no Celery app sends its calls through the outbox here: a relay of"
-        " this project would leave them alone.",
-        hint="Make the app an OutboxCelery, and import it in the project's __init__.py, as Celery's guide"
-        " for Django says.",
+        "OUTBOX['CELERY'] is set, but no loaded Celery app uses the outbox, so relays would not"
+        " send stored task calls.",
+        hint="Create the app with OutboxCelery, and import it in the project's __init__.py, as"
+        " Celery's guide for Django describes.",
         id="django_outbox.W040",
     )
 
 
 def results_need_the_broker() -> checks.Warning:
     return checks.Warning(
-        "Celery's result_backend is rpc://: a call whose result is not ignored needs the broker at once,"
-        " and fails while that is away.",
-        hint="Keep results elsewhere, or ignore those that nobody reads: task_ignore_result = True.",
+        "Celery's result_backend is rpc://, so calling a task connects to the broker immediately"
+        " unless its result is ignored. Such calls fail while the broker is down.",
+        hint="Use another result backend, or set task_ignore_result = True.",
         id="django_outbox.W041",
     )
 

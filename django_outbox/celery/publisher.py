@@ -64,7 +64,9 @@ _KEYS: Final = CONNECTION_KEYS | {
     "MANDATORY",
     "CONFIRM_TIMEOUT",
 }
-_TASKS_HINT: Final = 'Write {"invoice.*": "ledger.tasks.book_invoice"}; the first match counts.'
+_TASKS_HINT: Final = (
+    'For example: {"invoice.*": "ledger.tasks.book_invoice"}. The first matching pattern is used.'
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,26 +118,26 @@ def _find_contradictions(reader: SettingsReader, read: CeleryOptions) -> None:
     if read.app and read.connection:
         reader.add(
             f"{reader.where} has both 'APP' and {sorted(read.connection)[0]!r}.",
-            "With APP the app's own settings say how to connect; give one or the other.",
+            "Remove one of them. With APP, the connection settings of the Celery app are used.",
         )
     if read.queue and read.exchange:
         reader.add(
             f"{reader.where} has both 'QUEUE' and 'EXCHANGE'.",
-            "A queue is addressed directly; an exchange decides by the routing key.",
+            "Keep QUEUE to send directly to a queue, or EXCHANGE to route by the routing key.",
         )
     if not read.app and not read.queue and not read.exchange:
         reader.add(
             f"{reader.where} does not say where tasks go.",
-            "Name the QUEUE that the workers consume, or an EXCHANGE.",
+            "Set QUEUE to the queue that the workers read, or set EXCHANGE.",
         )
 
 
 def _tasks(value: Any) -> Mapping[str, str]:
     if not isinstance(value, Mapping) or not value:
-        raise WrongValue("must be a dict: topic pattern -> name of a task.", _TASKS_HINT)
+        raise WrongValue("must be a dict that maps topic patterns to task names.", _TASKS_HINT)
     for pattern, task in value.items():
         if not isinstance(task, str) or not task:
-            raise WrongValue("names a task that is not a non-empty string.", _TASKS_HINT)
+            raise WrongValue("contains a task name that is empty or is not a string.", _TASKS_HINT)
         try:
             pattern_regex(pattern if isinstance(pattern, str) else "")
         except ValueError as error:
@@ -259,7 +261,10 @@ class KombuTaskSender:
         """
         receipts: list[Receipt] = []
         ends = monotonic() + self._timeout
-        outcome, reason = Outcome.NOT_SENT, "the broker was slow, and time was up"
+        outcome, reason = (
+            Outcome.NOT_SENT,
+            "the broker was too slow to send the whole batch in time",
+        )
         with self._lock:
             for call in calls:
                 if monotonic() > ends:
@@ -315,7 +320,7 @@ class KombuTaskSender:
             if isinstance(error, connection.channel_errors) and not _QUEUE_ERRORS & _error_codes(
                 error
             ):
-                reason = f"the broker takes nothing: {' '.join(sorted(_error_codes(error)))}"
+                reason = f"the broker refuses all messages: {' '.join(sorted(_error_codes(error)))}"
                 return Receipt(message.id, Outcome.BROKER_DOWN, reason)
             return Receipt(message.id, Outcome.FAILED, f"kombu raised {type(error).__name__}")
         return Receipt(message.id, Outcome.CONFIRMED)
@@ -527,7 +532,7 @@ class CeleryPublisher(TaskPublisher):
         """Return the task message for the event, or a receipt if it cannot be routed."""
         task = task_for(self._options.tasks, message.topic)
         if task is None:
-            reason = "no pattern in TASKS covers its topic"
+            reason = "no pattern in TASKS matches its topic"
             return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
         try:
             address = address_of(self._options, self._app, task, message.topic)

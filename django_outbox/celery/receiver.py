@@ -116,7 +116,7 @@ class _Receiving(bootsteps.StartStopStep):
         )
         self._started_at, self._restart_at = time.monotonic(), 0.0
         logger.info(
-            "The receiver %d is started: %s.",
+            "The receiver %d has started: %s.",
             self._process.pid,
             self.name,
             extra={"event": "receiver_started", "receiver": self._process.pid},
@@ -138,7 +138,7 @@ class _Receiving(bootsteps.StartStopStep):
         delay = retry_delay(self._failures, outbox_settings().outage).total_seconds()
         self._restart_at = now + delay
         logger.error(
-            "The receiver %d has ended with %s; it is started again in %.1f s.",
+            "The receiver %d exited with code %s. It will be restarted in %.1f s.",
             self._process.pid,
             self._process.returncode,
             delay,
@@ -169,8 +169,8 @@ def _environment() -> dict[str, str]:
     module = settings.SETTINGS_MODULE
     if not module:
         raise ImproperlyConfiguredOutbox(
-            "install(): the receiver is a process of its own and has to find the settings. Set"
-            " DJANGO_SETTINGS_MODULE instead of calling settings.configure()."
+            "install(): the receiver runs in a separate process, which must be able to load the"
+            " settings. Set DJANGO_SETTINGS_MODULE instead of calling settings.configure()."
         )
     path = [entry or os.getcwd() for entry in sys.path]  # noqa: PTH109 - as Python writes it
     return {**os.environ, "DJANGO_SETTINGS_MODULE": module, "PYTHONPATH": os.pathsep.join(path)}

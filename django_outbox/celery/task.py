@@ -228,9 +228,9 @@ _SAFE_OPTIONS = {
     "acks_late": (True, "the message would be acknowledged before its effect is committed"),
     "reject_on_worker_lost": (True, "the message of a killed process would be acknowledged"),
     "acks_on_failure": (False, "a message whose handler raises would be acknowledged"),
-    "acks_on_timeout": (False, "a message that ran out of time would be acknowledged"),
+    "acks_on_timeout": (False, "a message whose task exceeds its time limit would be acknowledged"),
     "acks_on_failure_or_timeout": (False, "a message that fails would be acknowledged"),
-    "retry_on_worker_lost": (False, "what kills its process would come again without a count"),
+    "retry_on_worker_lost": (False, "a message that crashes its process would be retried forever"),
 }
 _LOSE_NO_MESSAGE = "django_outbox.celery.worker:LoseNoMessage"
 _MISSING = object()
@@ -304,7 +304,7 @@ class ConsumerMixin:
                 ):
                     # Wait here during the outage, because any other message would fail too.
                     logger.warning(
-                        "%s: waiting: %s",
+                        "%s: waiting for the outage to end: %s",
                         self.declared.name,
                         reason,
                         extra=self._extra("delivery_waits", reason),
@@ -315,7 +315,7 @@ class ConsumerMixin:
                         self._send_again(delay, is_counted=False)
                 case again:
                     logger.warning(
-                        "%s: message %r comes again in %.1f s: %s",
+                        "%s: message %r will be retried in %.1f s: %s",
                         self.declared.name,
                         self._id,
                         again.delay.total_seconds(),
@@ -333,8 +333,8 @@ class ConsumerMixin:
         for option, (safe, danger) in _SAFE_OPTIONS.items():
             if getattr(cls, option) is not safe:
                 raise ImproperlyConfiguredOutbox(
-                    f"Task {getattr(cls, 'name', cls.__name__)!r}: {option}={not safe} is not for a"
-                    f" consumer: {danger}. Leave the option out."
+                    f"Task {getattr(cls, 'name', cls.__name__)!r}: {option}={not safe} is not allowed"
+                    f" for a consumer, because {danger}. Remove the option."
                 )
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
         parent: Any = super()
@@ -466,9 +466,9 @@ class ConsumerMixin:
         prefetch.record_duration(seconds, 1)
         if prefetch.needs_resize(fetched) and is_on_rabbitmq(self.app):
             logger.warning(
-                "%s: a message takes %.1f s in this process, for which the worker fetches %d in advance."
-                " RabbitMQ waits %g s for an ack (consumer_timeout), then takes them all back, until they"
-                " reach their delivery limit. Set worker_prefetch_multiplier to %d.",
+                "%s: a message takes %.1f s, and the worker prefetches %d per process. RabbitMQ"
+                " redelivers messages that are not acknowledged within %g s (consumer_timeout), so"
+                " they could reach their delivery limit. Set worker_prefetch_multiplier to %d.",
                 self.declared.name,
                 prefetch.seconds,
                 fetched,
@@ -561,7 +561,7 @@ class ConsumerMixin:
     def _give_up(self, reason: str, error: Exception | None) -> Exception:
         """Log and dead-letter the message, and return the exception that the task should raise."""
         logger.error(
-            "%s: message %r is given up: %s",
+            "%s: message %r will not be retried: %s",
             self.declared.name,
             self._id,
             reason,
@@ -579,7 +579,8 @@ class ConsumerMixin:
             return DeadLettered(result) if dead_letter(self, reason) else RejectMessage(result)
         except Exception as trouble:  # Each kombu transport raises its own errors.
             logger.warning(
-                "%s: message %r is rejected, without the reason in its headers: %s",
+                "%s: message %r is rejected without its reason, because publishing a copy to the"
+                " dead-letter queue raised %s",
                 self.declared.name,
                 self._id,
                 type(trouble).__name__,

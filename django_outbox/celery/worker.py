@@ -63,7 +63,7 @@ def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any) -> An
         except Exception as error:  # The errors depend on the Celery version.
             if message.acknowledged or _is_lost_connection(error, consumer):
                 raise
-            fault = f"the worker cannot make a task of it: {class_name(error)}"
+            fault = f"the worker cannot convert it to a task: {class_name(error)}"
     return _reject(consumer, message, task, fault)
 
 
@@ -90,12 +90,12 @@ def _fault_of_body(body: object) -> str:
     if isinstance(body, Mapping):
         return "" if "args" in body else "its body has no args"
     if not isinstance(body, list | tuple) or len(body) != 3:
-        return "its body is no list of arguments, keywords and options"
+        return "its body is not a list of args, kwargs and options"
     arguments, keywords, options = body
     if not isinstance(arguments, list | tuple) or not isinstance(keywords, Mapping):
-        return "its arguments are no list, or its keywords no object"
+        return "its args are not a list, or its kwargs are not a dict"
     if not isinstance(options, Mapping | None):
-        return "its options are no object"
+        return "its options are not a dict"
     return ""
 
 

@@ -125,7 +125,7 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
     # still ask for a retry.
     if not isinstance(disposition, Ack | GiveUp):
         logger.info(
-            "%s: %s: again in %.1f s: %s",
+            "%s: message %s will be retried in %.1f s: %s",
             consumer.name,
             message.id,
             disposition.delay.total_seconds(),
@@ -147,7 +147,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     disposition = disposition_of(failed, message.attempt, outbox_settings().consumers.retry)
     if not isinstance(disposition, Ack | GiveUp):
         logger.warning(
-            "%s (%r) comes again in %.1f s: its %s",
+            "Message %s (%r) will be retried in %.1f s, because its %s",
             message.id,
             message.topic,
             disposition.delay.total_seconds(),

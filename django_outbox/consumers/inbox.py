@@ -198,7 +198,9 @@ def inbox_row(message: Message) -> Mapping[str, object]:
     Raise ``MalformedMessage`` if the id is the nil UUID or a value is too long for its column.
     """
     if message.id.int == 0:
-        raise MalformedMessage("message id", "is the nil UUID, which identifies nothing")
+        raise MalformedMessage(
+            "message id", "is the nil UUID, which cannot be used to detect duplicates"
+        )
     for name, bound in _BOUNDS.items():
         if len(getattr(message, name)) > bound:
             raise MalformedMessage(name, f"is longer than {bound} characters")
@@ -472,7 +474,7 @@ def failure_of(error: BaseException, alias: str) -> Failed:
             _close_broken()
             return Failed(Failure.UNAVAILABLE, "the connection to a database was lost")
         case _ if is_write_conflict(error):
-            reason = "another transaction has written a document that the handler writes"
+            reason = "the handler had a write conflict with another transaction"
             return Failed(Failure.POSTPONED, reason, _CONFLICT_DELAY)
         case _ if is_locked_file(error):
             return Failed(Failure.UNAVAILABLE, f"the database {alias!r} is locked")
@@ -507,7 +509,9 @@ def count_lost_connection(consumer: str, messages: Sequence[Message], error: Exc
     lost = [(consumer, message.id) for message in messages]
     _lost_connections.update(lost)
     if any(_lost_connections[each] > MAX_LOST_CONNECTIONS for each in lost):
-        raise RejectMessage("its handler loses the connection to the database each time") from error
+        raise RejectMessage(
+            "the handler repeatedly lost its database connection while processing it"
+        ) from error
 
 
 def _close_broken() -> None:

@@ -107,7 +107,7 @@ def read_queue(name: str, reader: SettingsReader, retry_delays: tuple[int, ...])
     if consumers and "BINDINGS" in reader.options:
         reader.add(
             f"{reader.where} has both 'CONSUMERS' and 'BINDINGS'.",
-            "A queue that names its consumers is bound to their topics: leave BINDINGS out.",
+            "Remove BINDINGS. A queue with CONSUMERS is bound to their topics automatically.",
         )
     of_consumers = dict.fromkeys(pattern for each in consumers for pattern in each.patterns)
     return QueueOptions(
@@ -125,7 +125,9 @@ def queues_by_name(name: Callable[[Any], str]) -> Callable[[Any], Mapping[str, M
     def convert(value: Any) -> Mapping[str, Mapping[str, Any]]:
         is_dict = isinstance(value, Mapping)
         if not is_dict or not all(isinstance(each, Mapping) for each in value.values()):
-            raise WrongValue('must be a dict of dicts: {"ledger": {"BINDINGS": ["invoice.*"]}}.')
+            raise WrongValue(
+                'must map queue names to dicts, such as {"ledger": {"BINDINGS": ["invoice.*"]}}.'
+            )
         return {name(key): options for key, options in value.items()}
 
     return convert
@@ -137,7 +139,7 @@ def _patterns(value: Any) -> tuple[str, ...]:
 
 def _consumers(value: Any) -> tuple[Consumer, ...]:
     if isinstance(value, str) or not isinstance(value, Sequence) or not value:
-        raise WrongValue('must be a list of names of consumers: ["ledger"].')
+        raise WrongValue('must be a list of consumer names, such as ["ledger"].')
     try:
         return tuple(consumer_named(text(name)) for name in value)
     except OutboxError as error:
@@ -152,10 +154,10 @@ def _acknowledges(value: Any) -> bool:
 
 def _delays(value: Any) -> tuple[int, ...]:
     if isinstance(value, str) or not isinstance(value, Sequence) or not value:
-        raise WrongValue("must be a list of whole seconds: [1, 10, 60, 300].")
+        raise WrongValue("must be a list of whole seconds, such as [1, 10, 60, 300].")
     for delay in value:
         if isinstance(delay, bool) or not isinstance(delay, int) or not 1 <= delay <= 86_400:
-            raise WrongValue("must hold whole seconds from 1 to 86,400.")
+            raise WrongValue("must contain only whole seconds from 1 to 86,400.")
     if list(value) != sorted(set(value)):
-        raise WrongValue("must be ascending, each delay once.")
+        raise WrongValue("must be in ascending order, without duplicates.")
     return tuple(value)

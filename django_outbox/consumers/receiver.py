@@ -402,7 +402,7 @@ class Receiver(ABC, Generic[D]):
                 return False
             if database_answers(alias):
                 logger.warning(
-                    "The database %r answers again.",
+                    "The database %r is reachable again.",
                     alias,
                     extra={"event": "database_back", "database": alias},
                 )
@@ -412,7 +412,7 @@ class Receiver(ABC, Generic[D]):
         if seconds > self.timeout and consumer.name not in self._slow_consumers:
             self._slow_consumers.add(consumer.name)
             logger.error(
-                "%s took %.1f s in one call. %s",
+                "The consumer %s took %.1f s in one call. %s",
                 consumer.name,
                 seconds,
                 self.too_long.format(self.timeout),
@@ -442,13 +442,13 @@ class Receiver(ABC, Generic[D]):
         self._warned.add(warning)
         option = f"{self._where}['QUEUES'][{queue.name!r}]['WITHOUT_CONSUMER']"
         logger.warning(
-            "The queue %r brings %r, which no consumer takes. %s",
+            "The queue %r received the topic %r, which no consumer handles. %s",
             queue.name,
             topic,
-            f"Such messages are acknowledged, as {option} says."
+            f"Such messages are acknowledged and dropped, because of {option}."
             if queue.acknowledges_unwanted
-            else "Such messages become dead letters, since the next version may take them. Where none"
-            f" will, set {option} to 'acknowledge'.",
+            else "Such messages are dead-lettered, so that you can requeue them after adding a"
+            f" consumer. To drop them instead, set {option} to 'acknowledge'.",
             extra={"event": "topic_unwanted", "queue": queue.name, "topic": topic},
         )
 
@@ -464,15 +464,15 @@ def consumers_of(
     consumers = [consumer_named(name) for name in names] if names else all_consumers()
     if not consumers:
         raise ImproperlyConfiguredOutbox(
-            "No consumer is declared. Declare one by @consumer in a consumers.py."
+            "No consumer is declared. Use @consumer in the consumers.py module of an installed app."
         )
     readers: dict[str, Consumer] = {}
     for queue in queues:
         found = queue.readers(consumers)
         if not found:
             raise ImproperlyConfiguredOutbox(
-                f"The queue {queue.name!r} is not for these consumers: {where} names"
-                f" {', '.join(queue.consumers)}."
+                f"None of the selected consumers reads the queue {queue.name!r}. Select one of those"
+                f" that {where} lists for it: {', '.join(queue.consumers)}."
             )
         readers |= {each.name: each for each in found}
     return tuple(readers.values())

@@ -36,8 +36,8 @@ R = TypeVar("R")
 MAX_NAME = 100
 MAX_ATTEMPTS = 32_000
 _ASYNC = (
-    "the handler is async, and a transaction of Django cannot span an await. Write a plain"
-    " function; call async code in it through asgiref.sync.async_to_sync."
+    "the handler is async, but a Django transaction cannot span an await. Write a regular"
+    " function, and use asgiref.sync.async_to_sync to call async code from it."
 )
 
 
@@ -209,7 +209,8 @@ def consumer(
     """
     if not patterns:
         raise ImproperlyConfiguredOutbox(
-            f'@consumer(name={name!r}): names no topic. Write @consumer("invoice.issued", …).'
+            f"@consumer(name={name!r}): no topic was given. Pass at least one, as in"
+            ' @consumer("invoice.issued", …).'
         )
 
     classes = tuple(each for each in patterns if isinstance(each, type))
@@ -274,8 +275,8 @@ def all_consumers() -> list[Consumer]:
 def registry_problems() -> list[tuple[str, str]]:
     """Return a (problem, hint) pair for each duplicate consumer name and unknown database alias."""
     shared = (
-        "The name is a consumer's identity in the inbox: two handlers that share one each skip"
-        " what the other has done. Give every handler a name of its own."
+        "Give each consumer its own name. Consumers with the same name share their inbox rows,"
+        " so each would skip the messages that the other has processed."
     )
     missing = f"Known aliases: {', '.join(connections)}."
     declared = [_registered[name] for name in sorted(_registered)]
@@ -322,7 +323,7 @@ def _the_only(found: list[Consumer]) -> Consumer:
 
 def _taken_twice(found: list[Consumer]) -> str:
     homes = " and ".join(_home(each) for each in found)
-    return f"The consumer name {found[0].name!r} is taken more than once: by {homes}."
+    return f"The consumer name {found[0].name!r} is used more than once: by {homes}."
 
 
 def _home(declared: Consumer) -> str:
@@ -343,7 +344,7 @@ def _mode(name: str, mode: Mode | str) -> Mode:
 
 def _problems(declared: Consumer) -> Iterator[str]:
     if not declared.name or len(declared.name) > MAX_NAME or not declared.name.isprintable():
-        yield f"a name has 1 to {MAX_NAME} printable characters."
+        yield f"the name must have 1 to {MAX_NAME} printable characters."
     for pattern in declared.patterns:
         try:
             pattern_regex(pattern)
@@ -355,13 +356,13 @@ def _problems(declared: Consumer) -> Iterator[str]:
         yield "batch must be a number above 0, or None for one message at a time."
     if declared.mode is Mode.SEEN and declared.drop_stale:
         yield (
-            "drop_stale needs mode='transactional': the aggregate's cursor must move in the"
-            " transaction of the effect, or a crash between the two drops a message."
+            "drop_stale needs mode='transactional', because the sequence number must be stored in"
+            " the handler's transaction. Remove drop_stale or mode='seen'."
         )
     if declared.mode is Mode.SEEN and declared.batch is not None:
         yield (
-            "batch needs mode='transactional': a batch is recorded and taken apart in one"
-            " transaction."
+            "batch needs mode='transactional', because a batch is processed in one transaction."
+            " Remove batch or mode='seen'."
         )
     yield from _class_problems(declared)
     yield from _handler_problems(declared)
@@ -386,14 +387,14 @@ def _class_problems(declared: Consumer) -> Iterator[str]:
 def _handler_problems(declared: Consumer) -> Iterator[str]:
     handler: Any = declared.handler
     if not callable(handler):
-        yield "the handler cannot be called."
+        yield "the handler is not callable. Decorate a function."
         return
     is_function = inspect.isroutine(handler) or isinstance(handler, partial)
     call = handler if is_function else type(handler).__call__
     if inspect.iscoroutinefunction(call) or inspect.isasyncgenfunction(call):
         yield _ASYNC
     elif inspect.isgeneratorfunction(call):
-        yield "the handler is a generator: calling it would do nothing. Write a plain function."
+        yield "the handler is a generator, so its code would never run. Write a regular function."
     try:
         inspect.signature(handler).bind(None)
     except TypeError:

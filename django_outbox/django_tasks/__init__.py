@@ -14,8 +14,8 @@ import django
 
 if django.VERSION < (6, 0):
     raise ImportError(
-        "django_outbox.django_tasks is a backend for Django's own tasks, which exist from Django 6.0 on:"
-        f" this is {django.get_version()}."
+        "django_outbox.django_tasks requires Django 6.0 or later, but Django"
+        f" {django.get_version()} is installed."
     )
 
 from django.tasks.backends.base import BaseTaskBackend

@@ -184,8 +184,8 @@ def _task(payload: Any) -> Task[..., Any]:
     task = import_string(payload["task"])
     if not isinstance(task, Task):
         raise InvalidTask(
-            f"{payload['task']} is no task. Workers find a task by the name of its function: decorate"
-            " that one with @task."
+            f"{payload['task']} is not a task. Workers import a task by the path of its function,"
+            " so decorate that function with @task."
         )
     run_after = payload["run_after"] and datetime.fromisoformat(payload["run_after"])
     # If the route was changed to a broker after the task was enqueued, ignore the priority.

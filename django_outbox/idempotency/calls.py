@@ -174,9 +174,13 @@ def once_outside(
         effect, the error's message says so.
     """
     if len(name) > MAX_NAME:
-        raise ValueError(f"name has more than {MAX_NAME} characters.")
+        raise ValueError(
+            f"The name passed to once_outside() must have at most {MAX_NAME} characters."
+        )
     if lease <= timedelta(0):
-        raise ValueError("lease must be longer than the call can take.")
+        raise ValueError(
+            "The lease passed to once_outside() must be positive, and longer than the call can take."
+        )
     alias = using or alias_for(ExternalCall)
     # Two tenants may use the same message id, but their requests need different idempotency keys.
     message_id = scoped_id(_stored_id(alias, message.identified(), name), current_tenant())
@@ -240,8 +244,8 @@ class _CallReservation:
             answer = look_up(self.key)
             if not isinstance(answer, Found | NotMade):
                 raise TypeError(
-                    f"look_up returned {type(answer).__name__}. Return Found(outcome) where the call"
-                    " took effect, NOT_MADE where it certainly did not, else raise."
+                    f"look_up returned {type(answer).__name__}. Return Found(outcome) if the call"
+                    " took effect, or NOT_MADE if it certainly did not. Otherwise, raise an exception."
                 )
             return answer
         except Exception as error:
@@ -328,8 +332,8 @@ class _CallReservation:
         __traceback_hide__ = True  # The outcome may contain personal data.
         self.took_effect = True
         error: Exception = TypeError(
-            "The call was made, but what it returned is not JSON and cannot be stored. Return the"
-            " parts that later deliveries need."
+            "The call was made, but what it returned is not JSON-serializable and cannot be stored."
+            " Return only simple values, such as an id."
         )
         if (written := _as_json(outcome)) is not None:
             text, read = written
@@ -338,8 +342,8 @@ class _CallReservation:
                 if error_class is None:
                     return read
                 error = error_class(
-                    "The call was made, but the database did not take its outcome. Return only the"
-                    " parts that later deliveries need."
+                    "The call was made, but the database could not store its outcome. Check that the"
+                    " database is available, and return only small values, such as an id."
                 )
         self._mark_unknown(error)
         raise error

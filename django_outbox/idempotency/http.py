@@ -132,8 +132,8 @@ def reserve(
     """
     if connections[alias].vendor == "mongodb":
         raise ImproperlyConfiguredOutbox(
-            f"@idempotent_request cannot keep its responses in MongoDB ({alias!r}): name another database by"
-            " using=…, where the view's effect is written too."
+            f"@idempotent_request cannot store responses in MongoDB ({alias!r}). Pass using=… with"
+            " the alias of an SQL database, and write the view's changes to that database too."
         )
     reservation = Reservation(alias, identity.key_digest, uuid4())
     fresh: dict[str, Any] = {
@@ -247,16 +247,16 @@ class IdempotencyPolicy:
 
     def _problems(self) -> Iterator[tuple[str, str]]:
         if isinstance(self.methods, str) or not all(name.isupper() for name in self.methods):
-            yield "methods", 'must be a list of methods in capitals: ["POST", "PATCH"].'
+            yield "methods", 'must be a list of uppercase HTTP methods, such as ["POST", "PATCH"].'
         for option in ("expires", "lease"):
             if getattr(self, option) <= timedelta(0):
                 yield option, "must be a positive timedelta."
         if isinstance(self.keep_headers, str):
-            yield "keep_headers", 'must be a list of names: ["X-Order-Id"].'
+            yield "keep_headers", 'must be a list of header names, such as ["X-Order-Id"].'
         elif any(name.lower() == "set-cookie" for name in self.keep_headers):
             yield (
                 "keep_headers",
-                "cookies are never stored; a replayed session cookie would log somebody in.",
+                "cookies are never stored, because a replay could log somebody in. Remove Set-Cookie.",
             )
 
 

@@ -100,7 +100,7 @@ def test_a_task_that_raises_is_tried_again_and_in_the_end_dead_lettered(
     assert reason_of(dead) == "ValueError, attempt 3 of 3"
     assert dead.headers["argsrepr"] == ARGS_REPR
     assert dead.headers["x-outbox-queue"] == plant.queue
-    worker.wait_for_line(f"'{failing.id}' is given up: ValueError, attempt 3 of 3")
+    worker.wait_for_line(f"'{failing.id}' will not be retried: ValueError, attempt 3 of 3")
     assert "Ada" not in worker.text
     assert booked(passing) == booked(good) == 1
     assert booked(failing) == 0
@@ -223,7 +223,7 @@ def test_celerys_own_ways_to_retry_end_where_they_say(
     wait_until(
         lambda: ProcessedMessage.objects.filter(message_id=passing.id).exists(), "it is processed"
     )
-    worker.wait_for_line(f"'{by_retry.id}' is given up: no retries are left")
+    worker.wait_for_line(f"'{by_retry.id}' will not be retried: no retries are left")
     # Celery's own error for the end of retries has the arguments in its text.
     assert "no retries are left" in worker.text
     assert "retry: Retry in" in worker.text
@@ -254,8 +254,8 @@ def test_a_task_may_reject_or_postpone_its_message(
     dead = plant.dead_letters(at_least=2)
     assert {each.headers["id"] for each, _ in dead} == {str(rejected.id), str(other.id)}
     assert [each.expiration for each, _ in dead] == [None, None], "it would not stay"
-    worker.wait_for_line("is given up: its account is closed")
-    worker.wait_for_line("is given up: the task does not take its topic")
+    worker.wait_for_line("will not be retried: its account is closed")
+    worker.wait_for_line("will not be retried: the task does not take its topic")
     workers.diary.wait_for("handling", postponed.id, times=5)
     assert set(attempts(workers, postponed)) == {1}
     assert attempts(workers, rejected) == [1]
@@ -381,7 +381,7 @@ def test_an_outage_is_not_held_against_a_message_that_came_back(
         workers.diary.wait_for("handling", message.id)
         proxy.refuse()
         gate.touch()
-        worker.wait_for_line("waiting: the connection to a database was lost")
+        worker.wait_for_line("outage to end: the connection to a database was lost")
         proxy.accept()
         workers.diary.wait_for("handled", message.id)
         assert worker.stop() == 0
@@ -465,7 +465,9 @@ def test_time_limits_are_failed_attempts_and_come_to_an_end(
         worker = start(workers, plant)
         # One after the other: both update one balance, and who waits for the other meets the soft limit there.
         plant.call(soft, "ledger.book_in_time", timelimit=[60, 4])
-        worker.wait_for_line("given up: billiard.exceptions.SoftTimeLimitExceeded, attempt 2 of 2")
+        worker.wait_for_line(
+            "will not be retried: billiard.exceptions.SoftTimeLimitExceeded, attempt 2 of 2"
+        )
         plant.call(hard, "ledger.book_in_time")
         dead = plant.dead_letters(at_least=2)
         assert {each.headers["id"] for each, _ in dead} == {str(soft.id), str(hard.id)}
@@ -525,7 +527,7 @@ def test_while_the_database_is_away_tasks_wait_and_then_all_are_handled(
         proxy.refuse()
         for message in messages[1:]:
             plant.call(message, BOOK)
-        worker.wait_for_line("waiting: the connection to a database was lost")
+        worker.wait_for_line("outage to end: the connection to a database was lost")
         assert plant.broker.count(plant.dead_letter_queue) == 0
         proxy.accept()
         for message in messages:
@@ -545,7 +547,7 @@ def test_an_outage_of_the_database_is_not_held_against_a_task_with_a_time_limit(
         worker = start(workers, plant, database={"HOST": "127.0.0.1", "PORT": str(proxy.port)})
         proxy.refuse()
         plant.call(message, BOOK, timelimit=[10, None])
-        worker.wait_for_line(f"message '{message.id}' comes again in")
+        worker.wait_for_line(f"message '{message.id}' will be retried in")
         proxy.accept()
         workers.diary.wait_for("handled", message.id)
         assert worker.stop() == 0

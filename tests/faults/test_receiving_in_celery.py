@@ -40,7 +40,7 @@ def booked(message: Message) -> int:
 
 def receivers(worker: Process) -> list[int]:
     """The process ids of the receivers that the worker has started, in turn."""
-    started = re.findall(r"INFO/MainProcess\] The receiver (\d+) is started", worker.text)
+    started = re.findall(r"INFO/MainProcess\] The receiver (\d+) has started", worker.text)
     return [int(pid) for pid in started]
 
 
@@ -103,7 +103,7 @@ def test_a_killed_receiver_is_started_again_and_nothing_is_lost(
     workers.diary.wait_for("handled", good.id)
     workers.diary.wait_for("handled", fatal.id)
     wait_until(lambda: booked(fatal) == booked(good) == 1, "both are committed")
-    worker.wait_for_line("has ended with -9; it is started again in")
+    worker.wait_for_line("exited with code -9")
     assert len(receivers(worker)) > 1
     assert worker.is_alive
 
@@ -117,7 +117,7 @@ def test_no_pause_before_a_receivers_next_start_is_longer_than_the_setting_says(
         wait_until(lambda count=count: len(receivers(worker)) == count, "it is started")
         os.kill(receivers(worker)[-1], signal.SIGKILL)
     wait_until(lambda: len(receivers(worker)) == 6, "it is started again")
-    pauses = re.findall(r"it is started again in ([\d.]+) s", worker.text)
+    pauses = re.findall(r"restarted in ([\d.]+) s", worker.text)
     assert set(pauses) == {"0.0"}
 
 

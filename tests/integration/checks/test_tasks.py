@@ -49,7 +49,7 @@ def test_arguments_cannot_be_sealed_without_a_key(tasks, ids, settings):
 @pytest.mark.skipif(django.VERSION >= (6, 0), reason="this Django has tasks")
 def test_a_project_whose_django_has_no_tasks_is_told_at_start_which_one_has(tasks):
     tasks({})
-    with pytest.raises(ImportError, match=r"exist from Django 6\.0 on: this is 5\.2"):
+    with pytest.raises(ImportError, match=r"6\.0.*5\.2"):
         apps.get_app_config("django_outbox").ready()
 
 

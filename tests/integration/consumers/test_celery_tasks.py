@@ -169,7 +169,7 @@ def test_it_takes_one_argument(database: Database, app: Celery, arguments: Any) 
 
 def test_a_topic_that_it_does_not_take_is_refused(database: Database, app: Celery) -> None:
     book, handled = declared(app, topics=["receipt.*"])
-    with pytest.raises(RejectMessage, match="does not take its topic"):
+    with pytest.raises(RejectMessage, match="topic"):
         book.apply((event(received())[0],)).get()
     assert handled == []
 

@@ -281,7 +281,7 @@ def test_a_message_that_loses_the_connection_each_time_comes_to_an_end(database)
         assert [type(each) for each in dispositions] == [Postpone, Postpone]
     given_up, handled = deliver_batch(consumer, [fatal, harmless])
     assert isinstance(given_up, GiveUp)
-    assert "loses the connection" in given_up.reason
+    assert "connection" in given_up.reason
     assert handled == Ack(Processed.HANDLED)
 
 

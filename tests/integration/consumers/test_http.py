@@ -108,9 +108,9 @@ def test_other_headers_are_kept_by_choice(database):
     ("options", "why"),
     [
         ({"keep_headers": ["Set-Cookie"]}, "cookies"),
-        ({"keep_headers": "X-Order-Id"}, "a list of names"),
-        ({"methods": "POST"}, "a list of methods"),
-        ({"methods": ["post"]}, "in capitals"),
+        ({"keep_headers": "X-Order-Id"}, "keep_headers.*X-Order-Id"),
+        ({"methods": "POST"}, "methods.*POST"),
+        ({"methods": ["post"]}, "methods.*POST"),
         ({"lease": timedelta(0)}, "timedelta"),
         ({"expires": timedelta(seconds=-1)}, "timedelta"),
     ],

@@ -40,7 +40,7 @@ def test_a_queue_that_names_its_consumers_is_for_no_others(
     assert names("ledger", "search") == ["ledger", "search"]
     assert names("all") == ["ledger", "reports", "search"]
     assert names("ledger", "all", chosen=("ledger",)) == ["ledger"]
-    with pytest.raises(ImproperlyConfiguredOutbox, match="'search' is not for these consumers"):
+    with pytest.raises(ImproperlyConfiguredOutbox, match=r"'search'.*OUTBOX"):
         names("ledger", "search", chosen=("ledger",))
 
 

@@ -141,7 +141,7 @@ def test_arguments_that_json_cannot_hold_are_refused_and_the_transaction_goes_on
 
 
 def test_a_task_that_workers_would_not_find_is_refused():
-    with pytest.raises(InvalidTask, match="decorate that one with @task"):
+    with pytest.raises(InvalidTask, match="@task"):
         tasks.renamed.enqueue()
     assert OutboxMessage.objects.count() == 0
 

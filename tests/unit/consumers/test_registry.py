@@ -143,7 +143,7 @@ class AsyncCallable:
         (two_arguments, "one positional argument, one message"),
         (keyword_only, "one positional argument"),
         (lambda: None, "one positional argument"),
-        ("handle", "cannot be called"),
+        ("handle", "not callable"),
     ],
 )
 def test_a_handler_that_would_do_nothing_or_fail_is_refused(handler, why):
