@@ -198,7 +198,7 @@ def _log(observer: Observer, error: BaseException) -> None:
     if is_interrupt(error):
         raise error
     logger.error(
-        "%s raised %s; the message passes without it.",
+        "The observer %s raised %s. The message is not affected.",
         type(observer).__qualname__,
         error_summary(error),
         extra={"event": "observer_failed", "error": type(error).__qualname__},

@@ -104,7 +104,7 @@ def send_message_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
     """Log that these messages were marked as dead, and send ``message_dead`` for each one."""
     for messages, reason, fields in _by_topic_and_reason(dead):
         logger.error(
-            "Gave up on %s: %s (%s). Requeue or discard what is dead.",
+            "Marked %s as dead: %s (%s). Fix the cause, then run outbox_requeue or outbox_discard.",
             messages_in_words(len(messages)),
             reason,
             _named(messages),
@@ -123,8 +123,9 @@ def send_message_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
 def send_lease_lost(messages: Sequence[Message]) -> None:
     """Log that the relay lost its lease on these messages, and send ``lease_lost``."""
     logger.warning(
-        "Lost the lease of %s before the outcome was settled (%s): LEASE is too short for what"
-        " publishing takes here, or this process stood still. Expect a second delivery.",
+        "Lost the lease of %s before the outcome was recorded (%s), so duplicates are"
+        " possible. Either this process was paused, or LEASE is too short and should be"
+        " increased.",
         messages_in_words(len(messages)),
         _named(messages),
         extra={"event": "lease_lost", "count": len(messages)},
@@ -135,7 +136,7 @@ def send_lease_lost(messages: Sequence[Message]) -> None:
 def send_breaker_opened(publisher: str, reason: str) -> None:
     """Log that the publisher's broker is down, and send ``breaker_opened``."""
     logger.error(
-        "The broker of %r is down: %s. Its messages wait; no attempt is charged.",
+        "The broker of %r is down: %s. Its messages wait without using up attempts.",
         publisher,
         reason,
         extra={"event": "breaker_opened", "publisher": publisher, "reason": reason},

@@ -42,14 +42,16 @@ def database_errors_in_words() -> Iterator[None]:
     except DatabaseError as error:
         if is_unmigrated(error):
             raise CommandError(
-                "The outbox's tables are not there, or not as new as the code: migrate."
+                "The outbox tables are missing or out of date. Run manage.py migrate."
             ) from error
         is_away = isinstance(error, OperationalError | InterfaceError)
         if not (is_away or is_denied(error) or is_transient(error)):
             raise
         # Show only the first line of the driver's message, because later lines may quote row data.
         reason = str(error).partition("\n")[0]
-        raise CommandError(f"The database does not let the command work now: {reason}") from error
+        raise CommandError(
+            f"The database is unavailable or refused the command: {reason}"
+        ) from error
 
 
 @contextmanager
@@ -68,7 +70,7 @@ def interruption_in_words() -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         raise CommandError(
-            "Interrupted. What was done stays done.", returncode=INTERRUPTED
+            "Interrupted. The changes made so far have been saved.", returncode=INTERRUPTED
         ) from None
 
 
@@ -83,7 +85,9 @@ def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
     ``--status`` is added only if there are several ``statuses``. The first one is its default.
     """
     group = parser.add_argument_group(
-        "which messages", "Several options narrow the choice together; several values widen it."
+        "which messages",
+        "A message must match every option that you give. If an option has several values,"
+        " the message must match one of them.",
     )
     if len(statuses) > 1:
         group.add_argument(
@@ -91,19 +95,25 @@ def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
             action="append",
             type=lambda text: text.strip().lower(),
             choices=[status.value for status in statuses],
-            help=f"May be given several times. Default: {statuses[0].value}.",
+            help="Select messages with this status. Can be repeated. Default:"
+            f" {statuses[0].value}.",
         )
     add_shared_filters(group, error="the last error", moment="Enqueued")
     group.add_argument(
         "--aggregate",
         type=_aggregate,
         metavar="TYPE[:ID]",
-        help="Of one aggregate, or of one type of them.",
+        help="Select the messages of one aggregate, or of all aggregates of one type.",
     )
     group.add_argument(
-        "--correlation-id", type=not_empty, metavar="ID", help="With this correlation id."
+        "--correlation-id",
+        type=not_empty,
+        metavar="ID",
+        help="Select messages with this correlation id.",
     )
-    group.add_argument("--all", action="store_true", help="Every one of them, without any filter.")
+    group.add_argument(
+        "--all", action="store_true", help="Select all messages instead of using filters."
+    )
 
 
 def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, moment: str) -> None:
@@ -117,19 +127,28 @@ def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, mo
         action="append",
         type=topic_pattern,
         metavar="PATTERN",
-        help="A topic, or a pattern: 'invoice.*' for one word, 'invoice.#' for any.",
+        help="Select by topic or pattern. '*' matches one word and '#' matches any number of"
+        " words, as in 'invoice.*'.",
     )
-    group.add_argument("--error", type=not_empty, metavar="TEXT", help=f"Contained in {error}.")
+    group.add_argument(
+        "--error",
+        type=not_empty,
+        metavar="TEXT",
+        help=f"Select messages if {error} contains this text.",
+    )
     group.add_argument(
         "--since",
         type=moment_or_age,
         metavar="TIME",
-        help=f"{moment} then or later: an ISO time, or an age as 2h or 3d.",
+        help=f"{moment} at or after this time. Give an ISO 8601 time, or an age such as 2h or 3d.",
     )
     group.add_argument(
-        "--until", type=moment_or_age, metavar="TIME", help=f"{moment} before then; as --since."
+        "--until",
+        type=moment_or_age,
+        metavar="TIME",
+        help=f"{moment} before this time. The format is the same as for --since.",
     )
-    add_message_ids(group, "Message ids.")
+    add_message_ids(group, "Select the messages with these ids.")
 
 
 def add_message_ids(group: ArgumentParser | _ArgumentGroup, text: str) -> None:
@@ -175,7 +194,9 @@ def message_id(text: str) -> UUID:
     try:
         return UUID(text.strip().strip(",;\"'"))
     except ValueError:
-        raise ArgumentTypeError(f"{text!r} is no message id, which is a UUID") from None
+        raise ArgumentTypeError(
+            f"{text!r} is not a valid message id. A message id is a UUID"
+        ) from None
 
 
 def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Selection:
@@ -185,11 +206,14 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
     """
     given = [name for name in _FILTERS if options.get(name)]
     if options["all"] and given:
-        raise CommandError("--all is for every message: leave it out, or leave out the filters.")
+        raise CommandError(
+            "--all cannot be combined with filters. Remove either --all or the filters."
+        )
     if not options["all"] and not given:
         raise CommandError(
-            "Which messages? Give a filter (--topic, --aggregate, --error, --since, --until, --id,"
-            " --correlation-id), or --all. --dry-run shows what would be done."
+            "No messages are selected. Give a filter (--topic, --aggregate, --error,"
+            " --since, --until, --id, --correlation-id), or --all. Add --dry-run to preview"
+            " the result."
         )
     type_, _, id_ = (options["aggregate"] or "").partition(":")
     chosen = options.get("status") or [statuses[0]]
@@ -251,7 +275,9 @@ class ActionCommand(OutboxCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         add_filters(parser, self.action.statuses)
         parser.add_argument(
-            "--dry-run", action="store_true", help="Only say how many messages, and of what."
+            "--dry-run",
+            action="store_true",
+            help="Show how many messages match, without changing them.",
         )
 
     @database_errors_in_words()
@@ -279,8 +305,8 @@ class ActionCommand(OutboxCommand):
         )
         if done.in_flight:
             raise CommandError(
-                f"{messages_in_words(done.in_flight)} in flight and left alone: a relay is publishing them."
-                " Run this again in a moment.",
+                f"Skipped {messages_in_words(done.in_flight)} that a relay is publishing. Run"
+                " this command again in a moment.",
                 returncode=LEFT_ALONE,
             )
 
@@ -318,14 +344,14 @@ class ActionCommand(OutboxCommand):
             self.stdout.write(line)
         if in_flight:
             self.stdout.write(
-                f"{messages_in_words(in_flight)} in flight would be left alone: a relay is publishing them."
+                f"Would skip {messages_in_words(in_flight)} that a relay is publishing."
             )
 
     def _say_nothing_matches(self, selection: Selection, options: dict[str, Any]) -> None:
         text = f"Nothing to {self.action.name}: no message matches ({selection.describe()})."
         others = self.action.statuses[1:]
         if others and not options["status"]:
-            text += f" There is --status {others[0].value} too."
+            text += f" To search other messages, add --status {others[0].value}."
         self.stdout.write(text)
 
 

@@ -45,13 +45,14 @@ def console_log(stream: Any, verbosity: int) -> Iterator[None]:
 def add_metrics_arguments(parser: ArgumentParser) -> None:
     """Add ``--metrics-port`` and ``--metrics-host``."""
     parser.add_argument(
-        "--metrics-port", type=int, metavar="PORT", help="serve Prometheus metrics on this port"
+        "--metrics-port", type=int, metavar="PORT", help="Serve Prometheus metrics on this port."
     )
     parser.add_argument(
         "--metrics-host",
         default="127.0.0.1",
         metavar="HOST",
-        help="the address to serve them on; 0.0.0.0 for every interface. Default: 127.0.0.1",
+        help="The address for the metrics port. Use 0.0.0.0 for all interfaces. Default:"
+        " 127.0.0.1.",
     )
 
 

@@ -136,7 +136,10 @@ def _is_outbox_down() -> bool:
 def _wrong_choice(alias: str) -> tuple[str, str]:
     return (
         f"OUTBOX['PUBLISHERS'][{alias!r}][{_OPTION!r}] must be 'reject' or 'confirm'.",
-        "'reject' keeps a message that no consumer takes; 'confirm' lets it pass.",
+        (
+            "With 'reject', a message without a matching consumer stays in the outbox. With"
+            " 'confirm', it is marked as published."
+        ),
     )
 
 

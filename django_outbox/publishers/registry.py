@@ -73,8 +73,8 @@ def lease_problems(
                 f" {alias!r} may take {longest:g} s of it: a second relay may send the same messages."
             )
             hint = (
-                f"Messages are handed over until half of the lease is spent: make LEASE {2 * longest:g}"
-                " s or more, or the publisher's time-outs shorter."
+                f"Publishing must fit into half of the lease. Set LEASE to {2 * longest:g} s"
+                " or more, or shorten the publisher's timeouts."
             )
             found.append((problem, hint))
     return found
@@ -179,7 +179,8 @@ def receiver_for(
         alias, path = "", _TOPOLOGY_BROKER
     if not path:
         raise ImproperlyConfiguredOutbox(
-            f"Nothing can be received through the publisher {publisher!r}: RabbitMQ's and Kafka's can."
+            f"Cannot receive messages through the publisher {publisher!r}. Choose a RabbitMQ"
+            " or Kafka publisher."
         )
     broker: Broker = import_string(path)(alias)
     return broker.receiver(queues, consumers, prefetch, on_turn)

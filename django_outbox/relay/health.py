@@ -135,7 +135,7 @@ class Condition:
         if self.brokers_down:
             names = ", ".join(map(repr, self.brokers_down))
             return f"Waiting for the broker of {names}."
-        return "At work."
+        return "Running."
 
 
 #: A function that receives the relay's condition after each loop iteration. It must not raise.
@@ -165,7 +165,8 @@ class _MarkerFile:
             change()
         except OSError as error:
             logger.error(
-                "Cannot write %s: %s. Whoever watches it will take the relay for dead.",
+                "Cannot write %s: %s. Health checks that use this file will fail. Check its"
+                " directory and permissions.",
                 self._path,
                 type(error).__name__,
                 extra={"event": "marker_file_failed", "path": str(self._path)},
@@ -256,8 +257,8 @@ class ServiceManager:
         watchdog = _watchdog_seconds(environment)
         if 0 < watchdog <= longest_turn.total_seconds():
             logger.warning(
-                "WatchdogSec is %g s, but a turn of the relay may take %g s: make it longer, or"
-                " systemd ends a relay that only waits.",
+                "WatchdogSec is %g s, but one iteration of the relay's loop may take %g s."
+                " Increase WatchdogSec, or systemd may kill a healthy relay.",
                 watchdog,
                 longest_turn.total_seconds(),
                 extra={"event": "watchdog_too_short", "seconds": watchdog},
@@ -285,7 +286,7 @@ class ServiceManager:
                 sender.sendto(state.encode(), self._address)
         except OSError as error:
             logger.warning(
-                "systemd cannot be told how the relay is: %s.",
+                "Could not send the relay's status to systemd: %s.",
                 type(error).__name__,
                 extra={"event": "sd_notify_failed"},
             )

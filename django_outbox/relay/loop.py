@@ -179,7 +179,7 @@ class Relay:
         self.database.notice_lost_server()
         with closing(wakeup_for(self.database, self.settings)) as wakeup:
             logger.info(
-                "The relay is at work.", extra={"event": "relay_started", "relay": self._name}
+                "The relay is running.", extra={"event": "relay_started", "relay": self._name}
             )
             self._breakers.probe_first(self._limits.topics)
             self._loop(lambda: self._turn_or_sleep(stop, wakeup), stop, is_daemon=True)
@@ -438,7 +438,7 @@ class Relay:
     def _wait_for_database(self, error: DatabaseError) -> None:
         self._database_failures += 1
         logger.warning(
-            "The database does not let the relay work (%s); it goes on as soon as it can.",
+            "The database is unavailable (%s). The relay will continue when it is back.",
             type(error.__cause__ or error).__name__,
             extra={"event": "database_away", "database": self.database.alias},
         )

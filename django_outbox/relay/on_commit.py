@@ -44,7 +44,7 @@ _thread = _Thread()
 
 
 def _publish(alias: str, ids: tuple[int, int]) -> None:
-    """Publish what is due, unless the messages in this range of ids are already sent or cancelled."""
+    """Publish all due messages, unless those in this id range were already sent or cancelled."""
     # If a consumer enqueues a message during publishing, the running relay will publish it too.
     if _thread.is_publishing:
         return

@@ -261,7 +261,8 @@ def wakeup_for(database: Database, settings: OutboxSettings) -> Wakeup:
     except NotSupportedError as error:
         if settings.wakeup == "notify":
             raise ImproperlyConfiguredOutbox(
-                f"OUTBOX['WAKEUP'] is 'notify', but {error}. Leave it out, and the relay polls."
+                f"OUTBOX['WAKEUP'] is 'notify', but {error}. Remove the setting to let the"
+                " relay poll."
             ) from error
         logger.info(
             "Polling for new messages: %s.",

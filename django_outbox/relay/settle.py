@@ -118,7 +118,7 @@ def _write(
         attempt += 1
         if attempt == 1:
             logger.warning(
-                "The database does not let a batch be settled (%s); trying again.",
+                "Could not record the outcome of a batch in the database (%s). Trying again.",
                 reason,
                 extra={"event": "settle_repeated", "database": database.alias},
             )

@@ -108,7 +108,7 @@ class UnroutableMessages:
             count += self._database.retrying(partial(update, ids))
         if count:
             logger.warning(
-                "Messages of %r get through again: %s that waited for it are due now.",
+                "The topic %r is routable again. Retrying %s now.",
                 topic,
                 messages_in_words(count),
                 extra={"event": "topic_routable", "topic": topic, "count": count},

@@ -30,7 +30,7 @@ __all__ = ["plant", "workers"]
 AMOUNT = 1_000_003
 AT_ONCE = 20
 #: What relays, outbox_consume and Celery workers log when they have begun.
-BEGUN = ("The relay is at work", "Connected to RabbitMQ", " succeeded in ")
+BEGUN = ("The relay is running", "Connected to RabbitMQ", " succeeded in ")
 MANY = 5_000
 
 

@@ -65,7 +65,7 @@ def is_installed() -> None:
 def prepare() -> None:
     """Do what ``--check`` advises: make the publication and the slot."""
     out = StringIO()
-    with pytest.raises(Exception, match="not as Debezium needs them"):
+    with pytest.raises(Exception, match="WRONG"):
         call_command("outbox_debezium", "--check", stdout=out)
     with connection.cursor() as cursor:
         for line in out.getvalue().splitlines():

@@ -74,7 +74,7 @@ def test_a_relay_process_tells_systemd_probes_and_prometheus_how_it_is(
         outbox = rabbitmq_outbox(rabbitmq.through(proxy), exchange, BREAKER_CAP=0.5)
         arguments = ["--liveness-file", str(alive), "--readiness-file", str(ready)]
         with relay_process(outbox, *arguments, "--metrics-port", str(port)) as relay:
-            assert "STATUS=At work.\nWATCHDOG=1" in hear_until(manager, "READY=1")
+            assert "STATUS=Running.\nWATCHDOG=1" in hear_until(manager, "READY=1")
             wait_until(ready.exists, "it is ready")
             enqueued()
             wait_until(lambda: rabbitmq.count(queue) == 1, "it publishes")

@@ -22,6 +22,10 @@ from tests.support.relay_children import rabbitmq_outbox
 from tests.support.threads import Worker, wait_until
 
 
+def has_logged_outage(caplog):
+    return any(getattr(each, "event", "") == "database_away" for each in caplog.records)
+
+
 def enqueued(count):
     with transaction.atomic():
         return enqueue_many([Event("invoice.issued", {"n": n}) for n in range(count)])
@@ -215,7 +219,7 @@ def test_a_database_that_somebody_holds_locked_is_waited_for(
     with transaction.atomic():
         enqueue("invoice.issued", {"n": 1})
         running(Relay(publisher_for=lambda alias: publisher))
-        wait_until(lambda: "does not let the relay work" in caplog.text, "the relay is locked out")
+        wait_until(lambda: has_logged_outage(caplog), "the relay is locked out")
     wait_until(lambda: publisher.received, "the relay goes on")
     wait_until(lambda: "The database is back" in caplog.text, "and says so")
 
@@ -231,7 +235,7 @@ def test_a_database_that_is_away_is_not_said_to_be_back_while_the_broker_is_down
         probes = 0
 
         def probe(self):
-            wait_until(lambda: "does not let the relay work" in caplog.text, "the relay misses it")
+            wait_until(lambda: has_logged_outage(caplog), "the relay misses it")
             self.probes += 1
             if self.probes == 5:
                 stop.set()
@@ -253,7 +257,7 @@ def test_a_database_that_gives_statements_up_is_waited_for(database, running, ca
                 enqueue("invoice.issued", {"n": 1})
                 cursor.execute("LOCK TABLE django_outbox_outboxmessage IN EXCLUSIVE MODE")
             running(Relay(publisher_for=lambda alias: publisher))
-            wait_until(lambda: "does not let the relay work" in caplog.text, "a claim was given up")
+            wait_until(lambda: has_logged_outage(caplog), "a claim was given up")
         wait_until(lambda: publisher.received, "the relay goes on")
 
 

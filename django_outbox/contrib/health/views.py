@@ -51,22 +51,26 @@ def _texts(stats: Stats, max_age: timedelta) -> Iterator[tuple[Trouble, str]]:
     The descriptions never name a message or a host.
     """
     due, limit = (stats.oldest_due or timedelta(0)).total_seconds(), max_age.total_seconds()
-    yield Trouble.TOO_OLD, f"A message has been due for {due:.0f} s; {limit:.0f} s are well."
-    yield Trouble.NO_RELAY, "No relay is at work. Start manage.py outbox_relay."
+    yield (
+        Trouble.TOO_OLD,
+        f"A message has been due for {due:.0f} s, and the limit is {limit:.0f} s.",
+    )
+    yield Trouble.NO_RELAY, "No relay is running. Start manage.py outbox_relay."
     text = (
-        f"Relays that vanished without a word: {len(stats.relays_missing)}. Others are at work; none"
-        " was started in their place."
+        f"Relays that disappeared without shutting down: {len(stats.relays_missing)}. Other"
+        " relays are still running. Start manage.py outbox_relay to replace the missing"
+        " ones."
     )
     yield Trouble.RELAY_MISSING, text
     for alias in stats.broker_down:
-        yield Trouble.BROKER_DOWN, f"The broker of {alias!r} takes no messages."
+        yield Trouble.BROKER_DOWN, f"The broker of {alias!r} is not accepting messages."
     text = (
-        f"Calls to other systems without a known outcome: {stats.calls.count}. Find out whether they"
-        " took effect, and say so by outbox_calls."
+        f"External requests with an unknown outcome: {stats.calls.count}. Check whether they"
+        " took effect, and record the answer with manage.py outbox_calls."
     )
     yield Trouble.CALLS_UNRESOLVED, text
     dead = messages_in_words(stats.counts["dead"].number)
-    yield Trouble.DEAD, f"Dead: {dead}. Requeue or discard what is dead."
+    yield Trouble.DEAD, f"Dead: {dead}. Fix the cause, then run outbox_requeue or outbox_discard."
 
 
 class HealthView(View):

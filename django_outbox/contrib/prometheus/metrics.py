@@ -85,7 +85,9 @@ class ProcessMetrics:
 
         self._registry = registry
         self.enqueued = counter(
-            "enqueued", "Messages enqueued, those of transactions rolled back later too.", "topic"
+            "enqueued",
+            "Messages enqueued, including those whose transaction was rolled back.",
+            "topic",
         )
         self.published = counter(
             "published", "Messages confirmed by a broker and settled.", "topic"
@@ -93,24 +95,24 @@ class ProcessMetrics:
         self.retried = counter(
             "retried", "Failed attempts after which the message is tried again.", "topic", "cause"
         )
-        self.dead = counter("dead", "Messages given up until somebody acts.", "topic", "cause")
-        receipts = "What brokers said of the messages they were handed."
+        self.dead = counter("dead", "Messages that the relay marked as dead.", "topic", "cause")
+        receipts = "Messages sent to a broker, by outcome."
         self.receipts = counter("receipts", receipts, "publisher", "outcome")
         self.leases_lost = counter("leases_lost", "Messages settled after their lease was lost.")
         self.pruned = counter("pruned", "Rows deleted after their retention.", "kind")
-        consumed = "Messages by what a consumer did."
+        consumed = "Messages received by consumers, by outcome."
         self.consumed = counter("consumed", consumed, "consumer", "outcome")
         bypassed = "Celery task calls that were sent to the broker without the outbox."
         self.tasks_bypassed = counter("tasks_bypassed", bypassed, "task", "reason")
-        publishing = "One round handed to a broker and answered."
+        publishing = "Seconds from calling a publisher until the broker has answered."
         self.publish_seconds = histogram("publish_seconds", publishing, "publisher", _CALL_BUCKETS)
-        end_to_end = "From enqueue to settled as published."
+        end_to_end = "Seconds from enqueuing a message until it is marked as published."
         self.end_to_end_seconds = histogram(
             "end_to_end_seconds", end_to_end, "topic", _DELAY_BUCKETS
         )
-        handling = "One transaction of a consumer."
+        handling = "Seconds that a consumer's transaction takes."
         self.handling_seconds = histogram("handling_seconds", handling, "consumer", _CALL_BUCKETS)
-        delivery = "From enqueue to handled."
+        delivery = "Seconds from enqueuing a message until a consumer has handled it."
         self.delivery_seconds = histogram("delivery_seconds", delivery, "consumer", _DELAY_BUCKETS)
         self.breaker_open = Gauge(
             "breaker_open",
@@ -247,12 +249,12 @@ def _families(stats: Stats | None) -> Iterator[Metric]:
     )
     breakers = GaugeMetricFamily(
         "django_outbox_relay_breakers_open",
-        "Living relays that find the publisher's broker down.",
+        "Running relays that report the publisher's broker as down.",
         labels=["publisher"],
     )
     dead_letters = GaugeMetricFamily(
         "django_outbox_dead_letters",
-        "Messages that this service's consumers gave up, by the queue that holds them.",
+        "Messages that this service's consumers dead-lettered, by queue.",
         labels=["queue"],
     )
     alive = stats.relays_alive if stats else ()
@@ -269,29 +271,29 @@ def _families(stats: Stats | None) -> Iterator[Metric]:
     yield dead_letters
     yield gauge(
         "oldest_due_seconds",
-        "How long the message that waits longest has been due; 0 where none is.",
+        "How long the oldest due message has been due, or 0 if none is due.",
         lambda stats: _seconds(stats.oldest_due),
     )
     yield gauge("relays_alive", "Relays seen within the last minute.", lambda stats: len(alive))
     yield gauge(
         "relays_missing",
-        "Relays that vanished within the last hour, and in whose place none has started.",
+        "Relays that disappeared within the last hour and have not been replaced.",
         lambda stats: len(stats.relays_missing),
     )
     yield gauge(
         "calls_unresolved",
-        "Calls to other systems that were begun, and whose outcome nobody knows.",
+        "External requests whose outcome is unknown.",
         lambda stats: stats.calls.count.number,
     )
     yield gauge(
         "oldest_unresolved_call_seconds",
-        "How long the outcome of such a call has been unknown; 0 where none is.",
+        "Age of the oldest external request with an unknown outcome, or 0.",
         lambda stats: _seconds(stats.calls.oldest),
     )
 
 
 def _database_up(value: float | None) -> Metric:
-    text = "1 where the outbox's tables could be read."
+    text = "1 if the outbox tables could be read, otherwise 0."
     return GaugeMetricFamily("django_outbox_database_up", text, value=value)
 
 
@@ -346,7 +348,7 @@ class OutboxCollector(Collector):
         except Exception as error:  # No error may break the /metrics endpoint.
             if not self._has_failed:
                 logger.warning(
-                    "The outbox cannot be looked at for its metrics: %s.",
+                    "Could not read the outbox metrics from the database: %s.",
                     type(error).__name__,
                     extra={"event": "metrics_failed", "error": type(error).__name__},
                 )

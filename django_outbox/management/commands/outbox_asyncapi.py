@@ -19,12 +19,14 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
-            "--title", default="", help="the document's title (default: the source)"
+            "--title",
+            default="",
+            help="The document's title. Default: the source in the OUTBOX setting.",
         )
         parser.add_argument(
-            "--document-version", default="1.0.0", help="the document's own version"
+            "--document-version", default="1.0.0", help="The version number of the document."
         )
-        parser.add_argument("--output", type=Path, help="write to this file instead of printing")
+        parser.add_argument("--output", type=Path, help="Write to this file instead of printing.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         settings = outbox_settings()

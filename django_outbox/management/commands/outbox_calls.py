@@ -22,33 +22,42 @@ class Command(OutboxCommand):
     """Lists unresolved external requests, or records whether the selected ones took effect."""
 
     help = (
-        "Lists the calls to other systems (once_outside) whose outcome nobody knows. With --took-effect or"
-        " --no-effect says what became of those that --id or --consumer choose."
+        "Lists the external requests (made with once_outside) whose outcome is unknown. To"
+        " record their outcome, select them with --id or --consumer, and add --took-effect"
+        " or --no-effect."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        add_message_ids(parser, "Calls because of these messages.")
-        parser.add_argument("--consumer", metavar="NAME", help="Calls of this consumer.")
-        parser.add_argument("--name", help="Calls of this name, where a consumer makes several.")
+        add_message_ids(parser, "Select the requests that were made for these messages.")
+        parser.add_argument(
+            "--consumer", metavar="NAME", help="Select the requests of this consumer."
+        )
+        parser.add_argument(
+            "--name", help="Select the requests with this name, if a consumer makes several."
+        )
         effect = parser.add_mutually_exclusive_group()
         effect.add_argument(
             "--took-effect",
             action="store_true",
-            help="They took effect: they are never made again.",
+            help="Record that the requests took effect, so that they are not repeated.",
         )
         effect.add_argument(
             "--no-effect",
             action="store_true",
-            help="They had no effect: the next delivery of the message makes the call again.",
+            help="Record that the requests had no effect, so that they are repeated when the"
+            " message is next delivered.",
         )
         parser.add_argument(
             "--outcome",
             type=_json,
             metavar="JSON",
-            help="With --took-effect: what later deliveries get. Default: null.",
+            help="With --took-effect: the result that once_outside returns on later deliveries."
+            " Default: null.",
         )
         parser.add_argument(
-            "--reason", default="", help="Kept with the calls. Write no personal data into it."
+            "--reason",
+            default="",
+            help="A note that is stored with the requests. Do not include personal data.",
         )
 
     @database_errors_in_words()
@@ -62,12 +71,12 @@ class Command(OutboxCommand):
         found = [calls.filter(**filters) for calls in unresolved_calls()]
         took_effect = options["took_effect"]
         if options["outcome"] is not None and not took_effect:
-            raise CommandError("--outcome goes with --took-effect.")
+            raise CommandError("--outcome can only be used with --took-effect.")
         if not took_effect and not options["no_effect"]:
             self._list(found)
             return
         if not options["message_ids"] and not options["consumer"]:
-            raise CommandError("Which calls? Choose them by --id or --consumer.")
+            raise CommandError("No requests are selected. Select them with --id or --consumer.")
         number = sum(
             resolve(
                 calls,
@@ -78,9 +87,9 @@ class Command(OutboxCommand):
             for calls in found
         )
         if not number:
-            raise CommandError("No such call is without a known outcome.")
+            raise CommandError("No external request with an unknown outcome matches these filters.")
         self.stdout.write(
-            f"Resolved: {number:,}. Replay the messages, and their consumers go on from there."
+            f"Resolved: {number:,}. Replay the messages so that their consumers can continue."
         )
 
     def _list(self, found: list[ExternalCallQuerySet]) -> None:
@@ -92,9 +101,11 @@ class Command(OutboxCommand):
                 f"\n    Idempotency-Key: {idempotency_key(call.message_id, call.name)}"
             )
         if not calls:
-            self.stdout.write("Every call to another system has a known outcome.")
+            self.stdout.write("There are no external requests with an unknown outcome.")
         elif (more := sum(each.count() for each in found) - len(calls)) > 0:
-            self.stdout.write(f"And {more:,} more, which are newer: choose by --consumer or --id.")
+            self.stdout.write(
+                f"And {more:,} more, which are newer. Use --consumer or --id to list them."
+            )
 
 
 def _json(text: str) -> Any:

@@ -31,38 +31,41 @@ class Command(ProcessCommand):
             "--queue",
             action="append",
             required=True,
-            help="A queue to receive from; may be given several times. On Kafka a consumer group, one a process.",
+            help="The queue to receive from. Can be repeated. On Kafka, give exactly one consumer"
+            " group.",
         )
         parser.add_argument(
             "--publisher",
             default="",
             metavar="ALIAS",
-            help="Receive from the broker of this publisher. Default: where TOPOLOGY connects to, or else"
-            " 'default'.",
+            help="Receive from the broker of this publisher. Default: the broker in TOPOLOGY, or"
+            " else the broker of the 'default' publisher.",
         )
         parser.add_argument(
             "--consumers",
             default="",
-            help="Names of the consumers that take part, separated by commas. Default: all.",
+            help="Comma-separated names of the consumers to run. Default: all consumers.",
         )
         parser.add_argument(
             "--prefetch",
             type=int,
             default=100,
-            help="Messages that are handed over in advance, per queue or partition. Default: 100.",
+            help="How many messages to fetch in advance, per queue or partition. Default: 100.",
         )
         parser.add_argument(
             "--parent",
             type=int,
             default=None,
             metavar="PID",
-            help="Stop when this process, which has started this one, has ended, and leave SIGINT to it.",
+            help="The id of the parent process. The command stops when that process ends, and"
+            " ignores SIGINT.",
         )
         parser.add_argument(
             "--liveness-file",
             type=Path,
             metavar="PATH",
-            help="Touched while the loop goes round, between two messages; removed at the end.",
+            help="A file that is updated between messages while the command runs, and deleted"
+            " when it stops.",
         )
         add_metrics_arguments(parser)
 

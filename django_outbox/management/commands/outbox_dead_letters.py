@@ -42,9 +42,9 @@ class Command(OutboxCommand):
     """Lists, shows, requeues or discards the dead letters that match the filters."""
 
     help = (
-        "Lists the messages that this service's consumers gave up, by reason and topic. With --id shows them,"
-        " their personal members masked. With --requeue they go back to work, with --discard nobody receives"
-        " them."
+        "Lists the messages that this service's consumers dead-lettered, grouped by reason"
+        " and topic. Use --id to show a message with its personal data masked, --requeue to"
+        " deliver messages again, or --discard to delete them."
     )
 
     _has_written = False
@@ -59,11 +59,13 @@ class Command(OutboxCommand):
             " choose the queue of one Kafka publisher. Default: all queues in the settings.",
         )
         group = parser.add_argument_group(
-            "which letters", "Several options narrow the choice together."
+            "which dead letters", "A dead letter must match every option that you give."
         )
-        add_shared_filters(group, error="the reason", moment="Given up")
+        add_shared_filters(group, error="the reason", moment="Dead-lettered")
         group.add_argument(
-            "--all", action="store_true", help="With --requeue or --discard: all of them."
+            "--all",
+            action="store_true",
+            help="With --requeue or --discard: select all dead letters.",
         )
         what = parser.add_mutually_exclusive_group()
         what.add_argument(
@@ -71,17 +73,19 @@ class Command(OutboxCommand):
             action="store_const",
             dest="decision",
             const=Decision.REQUEUE,
-            help="Back to the queue where they were given up, their attempts forgotten.",
+            help="Move the messages back to their original queue and reset their attempts.",
         )
         what.add_argument(
             "--discard",
             action="store_const",
             dest="decision",
             const=Decision.DISCARD,
-            help="Take them away for good. Needs a --reason.",
+            help="Delete the messages permanently. Requires --reason.",
         )
         parser.add_argument(
-            "--reason", default="", help="Logged with each letter. Write no personal data into it."
+            "--reason",
+            default="",
+            help="A note that is logged for each dead letter. Do not include personal data.",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -90,7 +94,9 @@ class Command(OutboxCommand):
             store = dead_letters()
             queues = store.queues(options["queue"] or ())
             if not queues:
-                raise CommandError("The settings have no queues. Name one by --queue.")
+                raise CommandError(
+                    "No queues are configured in the settings. Specify one with --queue."
+                )
             failed = [
                 problem
                 for queue in queues
@@ -148,15 +154,18 @@ def _selection(options: dict[str, Any]) -> Selection:
     selection = shared_selection(options, lambda: datetime.now(UTC))
     given = selection != Selection()
     if options["all"] and given:
-        raise CommandError("--all is for every letter: leave it out, or leave out the filters.")
+        raise CommandError(
+            "--all cannot be combined with filters. Remove either --all or the filters."
+        )
     if options["decision"] is not None and not given and not options["all"]:
         raise CommandError(
-            "Which letters? Give a filter (--id, --topic, --error, --since, --until), or --all. Without"
-            " --requeue and --discard they are listed."
+            "No dead letters are selected. Give a filter (--id, --topic, --error, --since,"
+            " --until), or --all. To list them first, omit --requeue and --discard."
         )
     if options["decision"] is Decision.DISCARD and not options["reason"].strip():
         raise CommandError(
-            "Why? They are gone for good: say --reason. It is logged with each letter."
+            "--discard deletes messages permanently and requires --reason, which is logged"
+            " for each message."
         )
     return selection
 
@@ -193,6 +202,6 @@ def _page(queue: str, letter: DeadLetter) -> Iterator[str]:
 
 def _age(letter: DeadLetter) -> str:
     if letter.given_up_at is None:
-        return "nobody knows when"
+        return "at an unknown time"
     age = max(datetime.now(UTC) - letter.given_up_at, timedelta(0))
     return f"{shown(letter.given_up_at)}, {in_words(age)} ago"

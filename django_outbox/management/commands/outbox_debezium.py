@@ -22,21 +22,23 @@ from django_outbox.operations.debezium import (
 
 class Command(BaseCommand):
     help = (
-        "Prints the configuration of the Debezium connector that publishes the routes which say so: JSON for Kafka"
-        " Connect, or the application.properties of Debezium Server. It holds no password."
+        "Prints the Debezium connector's configuration for the routes that use Debezium,"
+        " either as JSON for Kafka Connect or as application.properties for Debezium Server."
+        " The output contains no passwords."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
             "--server",
             action="store_true",
-            help="For Debezium Server also where Kafka Connect would do. RabbitMQ is reached by the server alone.",
+            help="Print the configuration for Debezium Server even if the broker is Kafka."
+            " RabbitMQ always uses Debezium Server.",
         )
         parser.add_argument(
             "--user",
             metavar="NAME",
             default="",
-            help="As whom the connector reads the database. Default: as this project.",
+            help="The database user for the connector. Default: this project's database user.",
         )
         parser.add_argument(
             "--check",
@@ -69,7 +71,7 @@ class Command(BaseCommand):
             raise CommandError(str(error)) from error
         except DatabaseError as error:
             kind = type(error.__cause__ or error).__name__
-            raise CommandError(f"The database cannot be asked ({kind}).") from error
+            raise CommandError(f"Could not query the database ({kind}).") from error
 
     def _check(self, log: Log, wait: float) -> None:
         total = wrong = 0
@@ -80,4 +82,4 @@ class Command(BaseCommand):
                 self.stdout.write(f"       {finding.remedy}")
             total, wrong = total + 1, wrong + bool(finding.remedy)
         if wrong:
-            raise CommandError(f"{wrong} of {total} are not as Debezium needs them.")
+            raise CommandError(f"{wrong} of {total} checks failed. Fix the items marked WRONG.")

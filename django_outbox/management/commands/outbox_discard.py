@@ -12,13 +12,15 @@ class Command(ActionCommand):
     """Discards dead messages, or pending messages if ``--status pending`` is given."""
 
     help = (
-        "Discards dead messages, and with --status pending those that nobody shall receive. What they"
-        " blocked goes on."
+        "Discards dead messages, or pending messages with --status pending. Discarded"
+        " messages are not published and no longer block later messages."
     )
     action, done = DISCARD, "Discarded"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument(
-            "--reason", default="", help="Kept with the messages. Write no personal data into it."
+            "--reason",
+            default="",
+            help="A note that is stored with the messages. Do not include personal data.",
         )

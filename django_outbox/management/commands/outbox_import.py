@@ -23,16 +23,20 @@ class Command(OutboxCommand):
     """Enqueues an event for each row of another outbox and deletes the row in the same transaction."""
 
     help = (
-        "Takes over the rows of another outbox: enqueues an event for each and deletes it, in one"
-        " transaction. Rows that another process has locked are left alone."
+        "Imports the rows of another outbox. For each row, it enqueues an event and deletes"
+        " the row in the same transaction. Rows that another process has locked are skipped."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
-            "rows", metavar="ROWS", help="Path of a function that returns the queryset of the rows."
+            "rows",
+            metavar="ROWS",
+            help="Dotted path of a function that returns a queryset of the rows to import.",
         )
         parser.add_argument(
-            "event", metavar="EVENT", help="Path of a function that makes an Event of one row."
+            "event",
+            metavar="EVENT",
+            help="Dotted path of a function that converts a row to an Event.",
         )
 
     @database_errors_in_words()
@@ -44,8 +48,8 @@ class Command(OutboxCommand):
         self.stdout.write(f"Imported {done:,} rows of {rows.model._meta.label}.")
         if left := rows.using(outbox_alias()).count():
             raise CommandError(
-                f"{left:,} are locked by another process, perhaps by the relay that sends them, and left alone."
-                " Run this again in a moment.",
+                f"{left:,} are locked by another process, possibly the old relay, and were"
+                " skipped. Run this command again in a moment.",
                 returncode=LEFT_ALONE,
             )
 

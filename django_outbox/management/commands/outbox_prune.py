@@ -20,9 +20,14 @@ class Command(BaseCommand):
     help = "Deletes messages, inbox rows and stored responses older than OUTBOX['RETENTION']."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--dry-run", action="store_true", help="Only count what is due.")
         parser.add_argument(
-            "--max-seconds", type=float, default=None, help="Begin nothing new after that long."
+            "--dry-run", action="store_true", help="Count the rows without deleting them."
+        )
+        parser.add_argument(
+            "--max-seconds",
+            type=float,
+            default=None,
+            help="Do not start deleting more rows after this many seconds.",
         )
         parser.add_argument(
             "--database", choices=list(connections), help="The alias of the outbox's database."
@@ -42,9 +47,11 @@ class Command(BaseCommand):
         if pruned.message_keys:
             self.stdout.write(f"{verb}: {pruned.message_keys} message keys.")
         if pruned.partitions:
-            verb = "are done with" if options["dry_run"] else "were dropped"
-            self.stdout.write(f"Whole months that {verb}: {pruned.partitions}.")
+            verb = "would be dropped" if options["dry_run"] else "were dropped"
+            self.stdout.write(f"Monthly partitions that {verb}: {pruned.partitions}.")
         if pruned.others_at_work:
-            self.stderr.write("Another pruner is at work; its database was left to it.")
+            self.stderr.write("Skipped a database because another process is already pruning it.")
         if not pruned.is_complete:
-            self.stderr.write("Time was up: more is due.")
+            self.stderr.write(
+                "The time limit was reached. Run the command again to delete the remaining rows."
+            )

@@ -39,44 +39,55 @@ from django_outbox.routing import (
 
 class Command(ProcessCommand):
     help = (
-        "Publish the outbox's messages until SIGTERM or SIGINT. Any number of relays work side by"
-        " side. With --once: publish what is due, then exit, with 0 where no attempt failed."
+        "Publishes the messages in the outbox until it receives SIGTERM or SIGINT. You can"
+        " run any number of relays at the same time."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--once", action="store_true", help="drain what is due, then exit")
         parser.add_argument(
-            "--database", choices=list(connections), help="the alias of the outbox's database"
+            "--once",
+            action="store_true",
+            help="Publish the messages that are due, then exit. The exit code is 1 if any of them"
+            " could not be published.",
         )
-        parser.add_argument("--batch-size", type=_positive, help="rows in one claim")
+        parser.add_argument(
+            "--database", choices=list(connections), help="The alias of the outbox's database."
+        )
+        parser.add_argument(
+            "--batch-size", type=_positive, help="The maximum number of messages in one batch."
+        )
         served = parser.add_mutually_exclusive_group()
         served.add_argument(
             "--topics",
             nargs="+",
             type=_pattern,
             metavar="PATTERN",
-            help="only these topics: 'invoice.*' for one word, 'invoice.#' for any",
+            help="Publish only these topics. '*' matches one word and '#' matches any number of"
+            " words, as in 'invoice.*'.",
         )
         served.add_argument(
             "--tasks",
             nargs="*",
             metavar="QUEUE",
-            help="only run Django's tasks, of these queues or of all: one at a time, the highest priority first",
+            help="Run only Django tasks, one at a time and highest priority first. Name the"
+            " queues to use, or none for all queues.",
         )
         served.add_argument(
-            "--no-tasks", action="store_true", help="leave Django's tasks to relays with --tasks"
+            "--no-tasks",
+            action="store_true",
+            help="Do not run Django tasks. Use this if other relays run them with --tasks.",
         )
         parser.add_argument(
             "--liveness-file",
             type=Path,
             metavar="PATH",
-            help="touched while the relay's loop goes round, removed at the end",
+            help="A file that is updated while the relay runs, and deleted when it stops.",
         )
         parser.add_argument(
             "--readiness-file",
             type=Path,
             metavar="PATH",
-            help="there while the database and every broker are reached",
+            help="A file that exists while the relay can reach the database and every broker.",
         )
         add_metrics_arguments(parser)
 
@@ -118,7 +129,9 @@ class Command(ProcessCommand):
         if stop.is_set:
             raise CommandError(f"Stopped by {stop.reason} before everything was published.")
         if not totals.is_clean or relay.is_any_broker_down:
-            raise CommandError("Not everything that was due is published; see the log.")
+            raise CommandError(
+                "Some due messages could not be published. See the log for the reasons."
+            )
 
 
 @contextmanager

@@ -21,9 +21,11 @@ class Command(ActionCommand):
     """Makes published messages pending again, or sends them directly to a single consumer."""
 
     help = (
-        "Sends published messages again, under the same message ids: to every consumer, through the"
-        " relay, or with --new-consumer at once to that one's queue. A consumer skips what it has handled, but a"
-        " Celery task runs again: calls of tasks are taken only by --id, --correlation-id or --topic 'celery-task.…'."
+        "Sends published messages again with the same message ids. By default the relay"
+        " sends them to all consumers. With --new-consumer, they go directly to that"
+        " consumer's queue. Consumers skip messages that they have already handled, but"
+        " Celery tasks run again, so task messages are included only if you select them with"
+        " --id, --correlation-id or --topic 'celery-task.…'."
     )
     action, done = REPLAY, "Replayed"
 
@@ -33,18 +35,19 @@ class Command(ActionCommand):
             "--new-consumer",
             metavar="NAME",
             default="",
-            help="Send only to this consumer, or to this task of Celery. The rows stay as they are.",
+            help="Send only to this consumer or Celery task. The outbox rows are not changed.",
         )
         parser.add_argument(
             "--queue",
             metavar="QUEUE",
             default="",
-            help="With --new-consumer: its queue, where OUTBOX['TOPOLOGY'] does not tell.",
+            help="With --new-consumer: the consumer's queue, if OUTBOX['TOPOLOGY'] does not"
+            " define it.",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["queue"] and not options["new_consumer"]:
-            raise CommandError("--queue goes with --new-consumer NAME.")
+            raise CommandError("--queue can only be used with --new-consumer NAME.")
         super().handle(*args, **options)
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
@@ -75,4 +78,4 @@ class Command(ActionCommand):
 
     def _say_not_taken(self, number: int, name: str) -> None:
         if number:
-            self.stderr.write(f"{number:,} are of topics that {name!r} does not take.")
+            self.stderr.write(f"Skipped {number:,} with topics that {name!r} does not handle.")

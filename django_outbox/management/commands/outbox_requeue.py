@@ -10,7 +10,7 @@ class Command(ActionCommand):
     """Makes dead messages pending again. With ``--status pending``, retries failing messages now."""
 
     help = (
-        "Makes dead messages pending again, due now, their attempts starting over; with --status"
-        " pending those that wait for their next try due now."
+        "Makes dead messages due now and resets their attempts. With --status pending, it"
+        " retries failing messages now instead of after their backoff."
     )
     action, done = REQUEUE, "Requeued"

@@ -19,20 +19,21 @@ from django_outbox.event_types.registry import all_event_types
 
 
 class Command(BaseCommand):
-    help = "Write the snapshot of all event types, or find what breaks one that was published."
+    help = "Writes a snapshot of all event types, or checks them for breaking changes."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
             "action",
             choices=["write", "check", "compare"],
-            help="write the snapshot; check against it what was published; or compare what is registered"
-            " here with the snapshot of the service that sends it",
+            help="'write' saves the snapshot. 'check' reports breaking changes since the snapshot"
+            " was saved. 'compare' compares this project's event types with the snapshot of"
+            " the service that sends them.",
         )
         parser.add_argument(
             "--snapshot",
             type=Path,
             default=Path("event-types.json"),
-            help="the committed file (default: event-types.json)",
+            help="The path of the snapshot file. Default: event-types.json.",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -67,10 +68,10 @@ class Command(BaseCommand):
         if found := incompatibilities(current, published):
             lines = "\n".join(f"  {each}" for each in found)
             raise CommandError(
-                f"The event types here are not those of {path}:\n{lines}\nTake over the schemas, and"
-                " deploy this service before the one that sends them."
+                f"The event types in this project do not match {path}:\n{lines}\nCopy the"
+                " sender's schemas, and deploy this service before the sender."
             )
-        self.stdout.write(f"As in {path}: {', '.join(shared)}.")
+        self.stdout.write(f"These event types match {path}: {', '.join(shared)}.")
 
 
 def _read(path: Path) -> Snapshot:
@@ -82,7 +83,12 @@ def _read(path: Path) -> Snapshot:
     except OSError as error:
         raise CommandError(f"{path} cannot be read: {error.strerror}.") from error
     except ValueError:
-        raise CommandError(f"{path} is not JSON: write it anew from the released code.") from None
+        raise CommandError(
+            f"{path} is not JSON. Run 'outbox_schema write' on the released code to recreate it."
+        ) from None
     if not isinstance(found, dict):
-        raise CommandError(f"{path} is no snapshot: write it anew from the released code.")
+        raise CommandError(
+            f"{path} is not a snapshot. Run 'outbox_schema write' on the released code to"
+            " recreate it."
+        )
     return found

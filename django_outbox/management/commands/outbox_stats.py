@@ -34,25 +34,28 @@ class Command(OutboxCommand):
     """
 
     help = (
-        "Shows how the outbox is doing. With --max-age, exits with 2 where a message has been due, or the"
-        " outcome of a call to another system unknown, for longer: for cron and probes."
+        "Shows message counts, waiting times, failures and relays. Use --max-age to run it"
+        " as a health check."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--json", action="store_true", help="One JSON object a line.")
+        parser.add_argument(
+            "--json", action="store_true", help="Print the statistics as one line of JSON."
+        )
         parser.add_argument(
             "--watch",
             nargs="?",
             type=float,
             const=2.0,
             metavar="SECONDS",
-            help="Again every so many seconds, by default 2, until interrupted.",
+            help="Repeat at this interval until interrupted. Default: 2 seconds.",
         )
         parser.add_argument(
             "--max-age",
             type=duration,
             metavar="DURATION",
-            help="How long a message may be due, or the outcome of a call unknown: 90s, 15m, 2h.",
+            help="Exit with code 2 if a message has been due, or the outcome of an external"
+            " request has been unknown, for longer than this. Examples: 90s, 15m, 2h.",
         )
         parser.add_argument("--database", help="The alias of the outbox's database.")
 
@@ -118,13 +121,15 @@ def _head(stats: Stats) -> Iterator[str]:
         median, p99 = in_words(stats.latency.median), in_words(stats.latency.p99)
         yield f"  latency       {median} median, {p99} p99"
     if stats.broker_down:
-        yield f"  broker down   {', '.join(stats.broker_down)}: its messages wait, no attempt is charged"
+        yield (
+            f"  broker down   {', '.join(stats.broker_down)}: its messages wait, no attempt is counted"
+        )
     if stats.calls.oldest is not None:
         yield f"  calls         {stats.calls.count} to other systems without a known outcome,"
         yield f"                the oldest for {in_words(stats.calls.oldest)}: see outbox_calls"
     for queue, number in stats.dead_letters.items():
         if number is None:
-            line = f"  dead letters  unknown: RabbitMQ does not tell how many are in {queue}"
+            line = f"  dead letters  unknown: the broker gave no count for {queue}"
             yield line[:_WIDTH]
         elif number:
             yield f"  dead letters  {number:,} in {queue}: see outbox_dead_letters"[:_WIDTH]
@@ -155,7 +160,7 @@ def _failures(stats: Stats) -> Iterator[str]:
 def _failure(group: FailureGroup) -> Iterator[str]:
     number = f"{group.count:,}{'+' if group.is_estimate else ''}"
     yield f"{number:>14}  {group.state:<10}  {group.topic}"[:_WIDTH]
-    error = group.error or "no relay came back to say why"
+    error = group.error or "no error was recorded"
     yield from textwrap.wrap(
         printable(error), _WIDTH, initial_indent=" " * 16, subsequent_indent=" " * 16
     )
@@ -164,7 +169,7 @@ def _failure(group: FailureGroup) -> Iterator[str]:
 def _relays(stats: Stats) -> Iterator[str]:
     yield ""
     alive = stats.relays_alive
-    yield f"Relays: {len(alive)} at work" if alive else "Relays: none at work. Start outbox_relay."
+    yield f"Relays: {len(alive)} running" if alive else "Relays: none running. Start outbox_relay."
     for relay in alive:
         yield from _relay(relay)
     for relay in stats.relays_missing:

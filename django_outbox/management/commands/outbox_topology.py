@@ -24,27 +24,32 @@ _WORDS = {
     State.REFUSED: "REFUSED",
     State.KEPT: "kept",
 }
-_NO_EVENT_TYPES = "No event type is registered: what this project sends was not compared."
+_NO_EVENT_TYPES = (
+    "No event type is registered, so the topics that this project sends were not checked."
+)
 
 
 class Command(OutboxCommand):
     """Creates missing items in the broker, and fails if an existing item differs from the settings."""
 
     help = (
-        "Declares the exchanges, queues and bindings of OUTBOX['TOPOLOGY'], and the topics of publishers to"
-        " Kafka. Idempotent: what exists is compared and never changed."
+        "Creates the exchanges, queues and bindings in OUTBOX['TOPOLOGY'], and the topics of"
+        " Kafka publishers. Existing items are compared with the settings and never changed,"
+        " so it is safe to run the command again."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         instead = parser.add_mutually_exclusive_group()
         instead.add_argument(
-            "--dry-run", action="store_true", help="Only say what is missing or contradicts."
+            "--dry-run",
+            action="store_true",
+            help="Report missing and conflicting items without creating anything.",
         )
         instead.add_argument(
             "--compare",
             action="store_true",
-            help="Only compare event types, routes, bindings, queues and consumers, and say what leads"
-            " nowhere.",
+            help="Create nothing. Compare event types, routes, bindings, queues and consumers,"
+            " and report messages that would not reach a queue or a consumer.",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -67,8 +72,8 @@ class Command(OutboxCommand):
         if bad:
             hint = f" {broker.conflict_hint}" if State.CONFLICT in bad else ""
             raise CommandError(
-                f"{len(bad)} of them could not be made as configured at {broker.address}, and were left as"
-                f" they are.{hint}"
+                f"{len(bad)} of the items could not be created as configured at"
+                f" {broker.address}, and were left unchanged.{hint}"
             )
 
     def _compare(self) -> None:
@@ -77,7 +82,7 @@ class Command(OutboxCommand):
         for each in found:
             self.stdout.write(lines([each.text, f"  {each.hint}"] if each.hint else [each.text]))
         if not found:
-            self.stdout.write("Everything leads somewhere.")
+            self.stdout.write("No routing problems were found.")
         if not all_event_types():
             self.stdout.write(_NO_EVENT_TYPES)
         for caveat in (each.caveat for each in bindings if each.caveat):

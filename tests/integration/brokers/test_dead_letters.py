@@ -201,8 +201,8 @@ def test_only_what_the_filters_choose_is_changed(plant):
     old, new, paid = make_message(), make_message(), make_message(topic="invoice.paid")
     give_up(plant, old, paid)
     give_up(plant, new, **{"x-outbox-dead-at": "2026-12-05T08:00:00+00:00"})
-    assert "Which letters?" in refusal("--requeue")
-    assert "Why?" in refusal("--discard", "--all")
+    assert "--all" in refusal("--requeue")
+    assert "--reason" in refusal("--discard", "--all")
     assert "Discarded 1 message" in run(
         "--discard", "--topic", "*.issued", "--since", "2026-12-04", "--reason", "OPS-118"
     )

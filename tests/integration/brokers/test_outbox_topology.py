@@ -140,7 +140,7 @@ def test_a_conflict_is_reported_in_the_brokers_words_and_left_as_it_is(
     rabbitmq.channel.queue_declare(queue, durable=True, arguments={"x-max-length": 7})
     rabbitmq.channel.basic_publish("", queue, b"kept")
     out = StringIO()
-    with pytest.raises(CommandError, match="could not be made as configured"):
+    with pytest.raises(CommandError, match=f"{rabbitmq.host}:{rabbitmq.port}"):
         call_command("outbox_topology", *dry_run, stdout=out)
     [line] = [line for line in out.getvalue().splitlines() if line.startswith("CONFLICT")]
     assert f" {queue} (406 PRECONDITION_FAILED - inequivalent arg" in line
@@ -158,7 +158,8 @@ def test_an_exchange_of_another_type_is_a_conflict(
     assert [line.split()[:3] for line in lines if line.startswith("CONFLICT")] == [
         ["CONFLICT", "exchange", f"{queue}.events"]
     ]
-    assert f"1 of them could not be made as configured at {rabbitmq.host}:{rabbitmq.port}" in error
+    assert "1 of " in error
+    assert f"{rabbitmq.host}:{rabbitmq.port}" in error
 
 
 def test_a_broker_that_is_away_is_named(outbox_settings: Settings) -> None:

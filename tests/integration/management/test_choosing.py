@@ -35,14 +35,14 @@ def statuses():
 def test_without_a_filter_nothing_is_done_and_the_filters_are_named(database, name):
     stored(Status.DEAD)
     stored(Status.PUBLISHED)
-    with pytest.raises(CommandError, match=r"Which messages\? Give a filter \(--topic, .*or --all"):
+    with pytest.raises(CommandError, match=r"--topic, .*--all"):
         run(name)
     assert statuses() == ["dead", "published"]
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_all_and_a_filter_contradict_each_other(database, name):
-    with pytest.raises(CommandError, match="--all is for every message"):
+    with pytest.raises(CommandError, match=r"^--all "):
         run(name, "--all", "--topic", "invoice.*")
 
 
@@ -68,7 +68,7 @@ def test_a_dry_run_says_what_is_in_flight_and_would_be_left_alone(database):
     stored(topic="a.b")
     said = run("outbox_discard", "--all", "--status", "pending", "--dry-run")
     assert "Would discard 1 message (pending)" in said
-    assert "1 message in flight would be left alone" in said
+    assert "Would skip 1 message" in said
 
 
 def test_dead_messages_are_requeued(database):
@@ -82,7 +82,7 @@ def test_what_waits_for_its_next_try_is_requeued_where_it_is_asked_for(database)
     stored(Status.DEAD)
     waits, never_tried = backing_off(), scheduled()
     said = run("outbox_requeue", "--id", str(waits.message_id))
-    assert said.endswith("There is --status pending too.\n")
+    assert "--status pending" in said
     run("outbox_requeue", "--all")
     assert statuses() == ["pending"] * 3
     assert waits not in OutboxMessage.objects.due()
@@ -130,7 +130,7 @@ def test_messages_are_chosen_by_aggregate_error_time_and_id(database):
 def test_what_is_in_flight_is_left_alone_and_the_exit_code_says_so(database):
     in_flight()
     stored()
-    with pytest.raises(CommandError, match="1 message in flight and left alone") as raised:
+    with pytest.raises(CommandError, match="1 message") as raised:
         run("outbox_discard", "--all", "--status", "pending")
     assert raised.value.returncode == 3
     assert statuses() == ["pending", "discarded"]
@@ -176,7 +176,7 @@ def test_what_was_done_before_an_interruption_stays_done(database, monkeypatch):
 
     action = replace(changes.REQUEUE, run=interrupted)
     monkeypatch.setattr(outbox_requeue.Command, "action", action)
-    with pytest.raises(CommandError, match="What was done stays done") as raised:
+    with pytest.raises(CommandError, match="Interrupted") as raised:
         run("outbox_requeue", "--all")
     assert raised.value.returncode == 130
     assert statuses() == ["pending", "pending", "dead"]

@@ -61,7 +61,7 @@ def test_what_is_open_is_listed_with_the_key_to_ask_the_other_system_for(message
     assert f"Idempotency-Key: {message.id}" in said
     assert "TimeoutError" in said
     run("--id", str(message.id), "--took-effect")
-    assert run() == "Every call to another system has a known outcome.\n"
+    assert "no external requests" in run()
     assert once_outside(message, time_out) is None
 
 
@@ -77,7 +77,7 @@ def test_a_list_that_is_cut_says_how_many_calls_it_leaves_out(database):
 def test_only_what_nobody_knows_can_be_resolved(message):
     later = timezone.now() + AN_HOUR
     ExternalCall.objects.update(state=CallState.RESERVED, lease_expires_at=later)
-    with pytest.raises(CommandError, match="No such call is without a known outcome"):
+    with pytest.raises(CommandError, match="No external request"):
         run("--id", str(message.id), "--no-effect")
     assert ExternalCall.objects.get().state == CallState.RESERVED
 
@@ -85,9 +85,9 @@ def test_only_what_nobody_knows_can_be_resolved(message):
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--took-effect"], r"Which calls\? Choose them by --id or --consumer"),
-        (["--consumer", "", "--no-effect"], "Which calls"),
-        (["--consumer", "x", "--outcome", "1"], "--outcome goes with --took-effect"),
+        (["--took-effect"], "--id or --consumer"),
+        (["--consumer", "", "--no-effect"], "--id or --consumer"),
+        (["--consumer", "x", "--outcome", "1"], r"--outcome .* --took-effect"),
         (["--consumer", "x", "--took-effect", "--outcome", "{"], "--outcome: is not JSON"),
     ],
 )

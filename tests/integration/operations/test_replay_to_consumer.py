@@ -98,7 +98,8 @@ def test_a_dry_run_promises_what_the_replay_then_sends(database, plant, outbox_s
 
     said, others = replay("--dry-run")
     assert said == "Would replay 2 messages (published)."
-    assert others == "1 are of topics that 'ledger' does not take.\n"
+    assert others.startswith("Skipped 1 ")
+    assert "'ledger'" in others
     assert plant.broker.count(plant.queue) == 0
     assert replay() == ("Replayed 2 messages (published).", others)
     received(plant, 2)
@@ -260,5 +261,5 @@ def test_a_consumer_that_nobody_knows_is_refused_with_the_queues_that_are_known(
     outbox_settings(TOPOLOGY={"QUEUES": {"ledger": {"BINDINGS": ["#"]}}})
     with pytest.raises(CommandError, match=r"by --queue\. Known queues: ledger"):
         call_command("outbox_replay", "--all", "--new-consumer", "leger", stdout=StringIO())
-    with pytest.raises(CommandError, match="--queue goes with --new-consumer"):
+    with pytest.raises(CommandError, match=r"--queue .* --new-consumer"):
         call_command("outbox_replay", "--all", "--queue", "ledger", stdout=StringIO())

@@ -63,7 +63,7 @@ def test_a_topology_that_connects_by_itself_is_rabbitmqs(
     ("queues", "publisher", "said"),
     [
         (["ledger"], "nobody", "has no 'nobody'. Known: console, default"),
-        (["ledger"], "console", "Nothing can be received through the publisher 'console'"),
+        (["ledger"], "console", "publisher 'console'"),
         (["ledger", "search"], "", "start a process for each"),
     ],
 )

@@ -23,7 +23,7 @@ def test_a_database_without_the_tables_is_to_be_migrated(database, arguments):
 
 @pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 def test_once_does_not_wait_for_a_database_that_is_away(database):
-    with database_away(), pytest.raises(CommandError, match="does not let the command work"):
+    with database_away(), pytest.raises(CommandError, match="database is unavailable"):
         call_command("outbox_relay", "--once")
 
 

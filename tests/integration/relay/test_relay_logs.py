@@ -39,7 +39,7 @@ def heard(caplog: pytest.LogCaptureFixture, name: str) -> list[str]:
 
 
 def relay_once() -> None:
-    with pytest.raises(CommandError, match="Not everything"):
+    with pytest.raises(CommandError, match="could not be published"):
         call_command("outbox_relay", "--once")
 
 

@@ -58,7 +58,7 @@ def manager(systemd: Systemd, **environment: str) -> ServiceManager:
 def test_it_is_ready_at_its_first_turn_and_says_what_it_waits_for(systemd: Systemd) -> None:
     tell = manager(systemd)
     tell(Condition())
-    assert systemd.hear() == ["READY=1", "STATUS=At work."]
+    assert systemd.hear() == ["READY=1", "STATUS=Running."]
     tell(Condition())
     assert systemd.hears_nothing()
     tell(Condition(database_answers=False))
@@ -71,7 +71,7 @@ def test_every_turn_feeds_the_watchdog(systemd: Systemd, monkeypatch: pytest.Mon
     monkeypatch.setattr("django_outbox.relay.health.TOUCH_INTERVAL", 0)
     tell = manager(systemd, WATCHDOG_USEC="120000000", WATCHDOG_PID=str(os.getpid()))
     tell(Condition())
-    assert systemd.hear() == ["READY=1", "STATUS=At work.", "WATCHDOG=1"]
+    assert systemd.hear() == ["READY=1", "STATUS=Running.", "WATCHDOG=1"]
     tell(Condition())
     assert systemd.hear() == ["WATCHDOG=1"]
 
@@ -96,7 +96,9 @@ def test_a_watchdog_shorter_than_a_turn_is_warned_of(
     systemd: Systemd, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager(systemd, WATCHDOG_USEC="30000000")
-    assert "WatchdogSec is 30 s, but a turn of the relay may take 60 s" in caplog.text
+    assert [(each.event, each.args) for each in caplog.records] == [
+        ("watchdog_too_short", (30, 60))
+    ]
     caplog.clear()
     manager(systemd, WATCHDOG_USEC="120000000")
     assert not caplog.records
@@ -113,4 +115,4 @@ def test_a_socket_that_is_gone_stops_no_relay(
     tell = manager(systemd)
     systemd.close()
     tell(Condition())
-    assert "systemd cannot be told" in caplog.text
+    assert "sd_notify_failed" in {each.event for each in caplog.records}
