@@ -87,7 +87,8 @@ def _check_source(
             yield _not_verified(source, location, f"the query raised {type(error).__name__}")
         return
     for each in failed:
-        if each.is_total:
+        # The last value under an old key may simply be damaged, which must not stop migrate.
+        if each.is_total and (each.tried > 1 or each.kid == conf.keyring().primary.kid):
             yield checks.Error(str(each), hint=each.HINT, id="django_outbox_encryption.E050")
         else:
             yield checks.Warning(str(each), hint=each.HINT, id="django_outbox_encryption.W050")

@@ -74,13 +74,13 @@ class Pruned:
     responses: int = 0
     task_runs: int = 0
     relays: int = 0
-    message_keys: int = 0
     partitions: int = 0
     """The number of monthly partitions that were dropped."""
     others_at_work: bool = False
     """Whether a database was skipped because another process was already pruning it."""
     is_complete: bool = True
     """False if the time limit was reached before all expired rows were deleted."""
+    message_keys: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,6 +110,13 @@ def test_one_damaged_value_does_not_stop_migrate():
     assert check_ids() == {"W050"}
 
 
+def test_the_last_value_under_a_retired_key_does_not_stop_migrate_if_damaged(old_value):
+    old = Customer.objects.get()
+    token = stored(old, "tax_id")
+    put_stored(old, "tax_id", token[:-5] + ("A" if token[-5] != "A" else "B") + token[-4:])
+    assert check_ids() == {"W050"}
+
+
 @on_postgresql
 def test_a_missing_table_does_not_count_as_empty(old_value):
     # Committed, because another alias of this database would wait for the lock.
