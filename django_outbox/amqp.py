@@ -166,7 +166,9 @@ def from_amqp(
     if properties.content_type != JSON_CONTENT_TYPE:
         content_type = media_type(str(properties.content_type or ""))
         if content_type.startswith(BATCH_CONTENT_TYPE):
-            raise MalformedMessage("content_type", "is a batch of CloudEvents; send each by itself")
+            raise MalformedMessage(
+                "content_type", "is a batch of CloudEvents; send each event separately"
+            )
         if content_type in STRUCTURED_CONTENT_TYPES:
             return parse_structured(text, own, attempt=attempt)
         if text and not is_json(properties.content_type):
@@ -201,7 +203,10 @@ def headers_problem(headers: Mapping[str, object]) -> str | None:
             return f"{shown!r} {problem}"
         size += _header_size(name, value)
         if size > HEADERS_BYTES:
-            return f"together take {size:,} bytes or more; at most {HEADERS_BYTES:,} travel with a message"
+            return (
+                f"together take {size:,} bytes or more, but the limit for one message is"
+                f" {HEADERS_BYTES:,} bytes"
+            )
     return None
 
 
@@ -250,9 +255,9 @@ def _name_problem(name: object) -> str | None:
         return f"has a name that {problem}"
     size = len(name.encode())
     if size > SHORT_STRING_BYTES:
-        return f"has a name of {size:,} bytes; at most {SHORT_STRING_BYTES} travel"
+        return f"has a name of {size:,} bytes, but the limit is {SHORT_STRING_BYTES} bytes"
     if is_reserved(name):
-        return "has a name that belongs to the wire format or to the broker; choose another"
+        return "has a name that is reserved by the wire format or the broker; choose another name"
     return None
 
 
@@ -266,20 +271,20 @@ def value_problem(value: object) -> str | None:
         start = value[: HEADERS_BYTES + 1]  # long enough to detect an oversized value
         problem = _string_problem(start)
         if problem is None and len(start.encode()) > HEADERS_BYTES:
-            return f"is longer than {HEADERS_BYTES:,} bytes, all that travels with a message"
+            return f"is longer than {HEADERS_BYTES:,} bytes, the limit for all headers of a message"
         return problem
     if isinstance(value, float):
         return "is a float, which AMQP clients truncate; write it as a string"
-    return f"is of type {type(value).__name__}; strings, whole numbers, booleans and None travel"
+    return f"is of type {type(value).__name__}; use a string, an integer, a boolean or None"
 
 
 def _string_problem(text: str) -> str | None:
     if "\0" in text:
-        return "holds a NUL character"
+        return "contains a NUL character"
     try:
         text.encode()
     except UnicodeEncodeError:
-        return "holds a lone surrogate, which is no Unicode text"
+        return "contains a lone surrogate, which is not valid Unicode"
     return None
 
 

@@ -392,7 +392,7 @@ def payload_text(part: str, payload: object) -> str:
     try:
         text = json.dumps(payload, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
     except ValueError:
-        raise MalformedMessage(part, "is not JSON: it holds NaN or Infinity") from None
+        raise MalformedMessage(part, "is not JSON: it contains NaN or Infinity") from None
     except (TypeError, RecursionError):
         raise MalformedMessage(part, "is not JSON") from None
     # An unpaired surrogate cannot be encoded as UTF-8, so write it as a JSON escape again.
@@ -409,10 +409,10 @@ def _text(name: str, value: object) -> str:
     if name in _TAKEN_OVER:
         return text
     if "\0" in text:
-        raise MalformedMessage(name, "holds a NUL character")
+        raise MalformedMessage(name, "contains a NUL character")
     if _SURROGATE.search(text):
         # JSON can escape unpaired surrogates, but databases and other transports refuse them.
-        raise MalformedMessage(name, "holds a lone surrogate, which is no Unicode text")
+        raise MalformedMessage(name, "contains a lone surrogate, which is not valid Unicode")
     return text
 
 

@@ -38,8 +38,8 @@ class KafkaBroker(Broker):
     """The Kafka cluster that one publisher is configured for."""
 
     conflict_hint = (
-        "Change them by Kafka's own tools. More partitions move aggregates to others: let consumers read"
-        " everything first."
+        "Change existing topics with Kafka's own tools. Adding partitions moves aggregates"
+        " between partitions, so let the consumers read everything first."
     )
     is_configured = True
 
@@ -83,7 +83,10 @@ class KafkaBroker(Broker):
         The cluster is not asked, because Kafka has no bindings.
         """
         unroutable = {
-            topic: f"{topic!r} goes to {where(alias)}, whose TOPICS have no Kafka topic for it."
+            topic: (
+                f"{topic!r} is routed to {where(alias)}, but its TOPICS option has no Kafka topic"
+                " for it."
+            )
             for topic, alias in published.items()
             if alias == self.alias and self._options.topic_for(topic) is None
         }
@@ -101,8 +104,8 @@ class KafkaBroker(Broker):
 
         if len(queues) != 1:
             raise ImproperlyConfiguredOutbox(
-                "On Kafka a queue is a consumer group, and a process belongs to one: start a process for each"
-                " --queue."
+                "On Kafka, a queue is a consumer group, and a process can join only one. Start a"
+                " separate process for each --queue."
             )
         if not 1 <= prefetch <= 10_000_000:
             raise ImproperlyConfiguredOutbox("The prefetch must be between 1 and 10,000,000.")
@@ -119,7 +122,8 @@ class KafkaBroker(Broker):
     def destination(self, consumer: str, queue: str) -> NoReturn:
         """Raise ``NoQueueOfConsumer``, because on Kafka a new consumer group needs no replay."""
         raise NoQueueOfConsumer(
-            f"On Kafka give {consumer!r} a queue of its own: it begins with the oldest event that Kafka has."
+            f"On Kafka, a new consumer needs no replay. Give {consumer!r} a queue of its own,"
+            " which starts at the oldest event that Kafka still has."
         )
 
     def connector_target(self, routes: Routes) -> ConnectorTarget:
@@ -131,8 +135,9 @@ class KafkaBroker(Broker):
         for route in routes.routes:
             if not {"#", route.pattern} & options.topics.keys():
                 raise ImproperlyConfiguredOutbox(
-                    f"{where(self.alias)}['TOPICS'] may lack a Kafka topic for some of"
-                    f" {route.pattern!r}, at which the connector would stop. Add this pattern, or '#'."
+                    f"{where(self.alias)}['TOPICS'] may lack a Kafka topic for some events that"
+                    f" match {route.pattern!r}, and such an event would stop the connector. Add"
+                    " this pattern, or '#'."
                 )
         sink = {"type": "kafka", "kafka.producer.bootstrap.servers": ",".join(options.servers)}
         strings = "org.apache.kafka.common.serialization.StringSerializer"

@@ -143,8 +143,9 @@ class GroupReceiver(Receiver[Delivery]):
     """Receives and handles messages as a member of a Kafka consumer group."""
 
     too_long = (
-        "After {:g} s in one call Kafka gives the partitions of this process to others, who get the message"
-        " again. Have the handler do less at a time, or raise OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT']."
+        "If a handler runs for more than {:g} s, Kafka reassigns the partitions of this process"
+        " and redelivers the message. Make the handler faster, or increase"
+        " OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT']."
     )
 
     def __init__(
@@ -442,7 +443,8 @@ class GroupReceiver(Receiver[Delivery]):
         self._failures += 1
         delay = retry_delay(self._failures, outbox_settings().outage)
         logger.error(
-            "%s cannot be put into %s and waits in its place: %s. Trying again in %.1f s.",
+            "Could not copy the record %s to %s, so its partition is paused: %s. Trying again in"
+            " %.1f s.",
             delivery,
             topic,
             in_words(error),
@@ -516,7 +518,7 @@ class GroupReceiver(Receiver[Delivery]):
 
     def _log_assignment(self) -> None:
         logger.info(
-            "The group %r: %d partitions are read here.",
+            "In the consumer group %r, this process now reads %d partitions.",
             self._queue.name,
             len(self._partitions),
             extra={
@@ -551,9 +553,10 @@ class GroupReceiver(Receiver[Delivery]):
     def _advice(self, problem: str) -> str:
         queue = self._queue
         return (
-            f"Kafka at {self._options.address}: {problem}. The topics of the queue {queue.name!r} are made by"
-            f" manage.py outbox_topology. outbox_consume has to be allowed to read {', '.join(queue.topics)}, to"
-            f" read the group {queue.name!r}, and to write to {queue.dead_letter_queue!r}."
+            f"Kafka at {self._options.address}: {problem}. Run manage.py outbox_topology to create"
+            f" the topics of the queue {queue.name!r}. outbox_consume needs permission to read"
+            f" {', '.join(queue.topics)}, to read the group {queue.name!r}, and to write to"
+            f" {queue.dead_letter_queue!r}."
         )
 
     def _probe(self) -> None:

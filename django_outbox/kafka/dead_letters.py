@@ -95,8 +95,8 @@ class KafkaDeadLetters:
             partitions = _partitions(client, queue, _SILENCE)
             if not partitions:
                 raise DeadLettersUnavailable(
-                    f"Kafka has no topic {queue!r}, or does not let this user read it. outbox_topology makes"
-                    " those of the settings."
+                    f"Kafka has no topic {queue!r}, or does not let this user read it. Run"
+                    " outbox_topology to create the configured topics."
                 )
             topic = _scan(client, queue, partitions, _SILENCE)
             visit.total = len(topic.letters)
@@ -133,9 +133,11 @@ class KafkaDeadLetters:
             if decision is Decision.DISCARD:
                 done.append((delivery, decision))
             elif not letter.queue:
-                visit.refused["nothing says which queue it was in"] += 1
+                visit.refused["the headers do not name the original queue"] += 1
             elif LEFT_AT in letter.properties.headers:
-                visit.refused["it was too large to be copied, and is where its reason says"] += 1
+                visit.refused[
+                    "it was too large to be copied; its reason names the original record"
+                ] += 1
             else:
                 entrance = GroupQueue(letter.queue).entrance
                 sending = Sending(uuid4(), entrance, copy_of(delivery, {}))
@@ -153,7 +155,9 @@ class KafkaDeadLetters:
         }
         for note, error in self._send(producer, sendings).items():
             if error:
-                visit.interruption = f"it could not be noted what is done: {in_words(error)}"
+                visit.interruption = (
+                    f"could not mark the dead letters as removed: {in_words(error)}"
+                )
             elif notes[note][1] is Decision.REQUEUE:
                 visit.requeued += 1
             else:
@@ -257,5 +261,8 @@ def _note(delivery: Delivery) -> KafkaRecord:
 
 def _why_refused(error: str, topic: str) -> str:
     if error in UNROUTABLE:
-        return f"the topic {topic!r} is not there, or may not be written to ({in_words(error)})"
+        return (
+            f"the topic {topic!r} does not exist, or this user may not write to it"
+            f" ({in_words(error)})"
+        )
     return in_words(error)

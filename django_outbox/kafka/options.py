@@ -35,19 +35,20 @@ from django_outbox.routing import matches, overlap, pattern_regex
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
 _SERVERS_HINT: Final = "Write 'host:9092', or a list of them."
 _TOPICS_HINT: Final = (
-    "Name one Kafka topic for all ('domain.events'), or a dict, topic pattern -> Kafka topic, of which"
-    ' the first match counts: {"invoice.*": "invoices", "#": "others"}.'
+    "Name one Kafka topic for all events ('domain.events'), or use a dict that maps topic"
+    " patterns to Kafka topics. The first match wins:"
+    ' {"invoice.*": "invoices", "#": "others"}.'
 )
 #: The client properties that CONFIG must not set, each with the reason.
 _OWN: Final = {
-    "bootstrap.servers": "it is the option SERVERS",
-    "metadata.broker.list": "it is the option SERVERS",
-    "delivery.timeout.ms": "it is the option CONFIRM_TIMEOUT",
-    "message.timeout.ms": "it is the option CONFIRM_TIMEOUT",
-    "enable.idempotence": "without it a retry of the client reorders or doubles messages",
-    "acks": "a message would count as published that not every in-sync replica has",
-    "request.required.acks": "a message would count as published that not every in-sync replica has",
-    "transactional.id": "the outbox's lease and the inbox do what Kafka's transactions would",
+    "bootstrap.servers": "use the option SERVERS instead",
+    "metadata.broker.list": "use the option SERVERS instead",
+    "delivery.timeout.ms": "use the option CONFIRM_TIMEOUT instead",
+    "message.timeout.ms": "use the option CONFIRM_TIMEOUT instead",
+    "enable.idempotence": "without it, the client's retries can reorder or duplicate messages",
+    "acks": "a message could count as published before every in-sync replica has it",
+    "request.required.acks": "a message could count as published before every in-sync replica has it",
+    "transactional.id": "the outbox's leases and the inbox replace Kafka's transactions",
     "dr_cb": "the publisher reads the delivery reports",
     "on_delivery": "the publisher reads the delivery reports",
     "logger": "the client's log goes to the logger django_outbox.publishers.kafka",
@@ -233,7 +234,7 @@ def _topics(value: Any) -> Mapping[str, str]:
         if not isinstance(kafka_topic, str) or not _KAFKA_TOPIC.match(kafka_topic):
             raise WrongValue(
                 f"has no usable Kafka topic for {pattern!r}.",
-                "Letters, digits, '.', '_' and '-', at most 249 of them.",
+                "Use at most 249 letters, digits, '.', '_' and '-'.",
             )
     return dict(topics)
 
@@ -243,7 +244,7 @@ def _config(value: Any) -> Mapping[str, Any]:
         raise WrongValue('must be a dict of properties: {"security.protocol": "SASL_SSL", …}.')
     for name in value:
         if name in _OWN:
-            raise WrongValue(f"must not hold {name!r}: {_OWN[name]}.")
+            raise WrongValue(f"must not contain {name!r}: {_OWN[name]}.")
     return dict(value)
 
 
@@ -251,8 +252,8 @@ def _queue_name(value: Any) -> str:
     name = text(value)
     if not _KAFKA_TOPIC.match(name) or len(name) > 249 - _LONGEST_SUFFIX:
         raise WrongValue(
-            "has a name that no Kafka topic can have.",
-            f"Letters, digits, '.', '_' and '-', at most {249 - _LONGEST_SUFFIX} of them.",
+            "has a name that is not valid for a Kafka topic.",
+            f"Use at most {249 - _LONGEST_SUFFIX} letters, digits, '.', '_' and '-'.",
         )
     return name
 
@@ -325,9 +326,9 @@ def read_group(alias: str, options: KafkaOptions, name: str) -> tuple[GroupQueue
     events = options.topics_with(read["patterns"])
     if read["patterns"] and not events:
         reader.add(
-            f"The queue {name!r} is for {', '.join(read['patterns'])}, and {where(alias)}['TOPICS'] has no"
-            " Kafka topic for any of it.",
-            "TOPICS says where events are, also those of other services.",
+            f"The queue {name!r} handles {', '.join(read['patterns'])}, but"
+            f" {where(alias)}['TOPICS'] has no Kafka topic for these events.",
+            "TOPICS must also list the Kafka topics of events that other services publish.",
         )
     return GroupQueue(**read, events=events), reader.problems
 

@@ -180,7 +180,7 @@ class KafkaPublisher:
         try:
             client = self._open_client()
         except Exception as error:  # the library is missing, or refuses its configuration
-            reason = f"the client cannot be made: {type(error).__name__}"
+            reason = f"the Kafka client could not be created: {type(error).__name__}"
             return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]
         try:
             sendings, receipts = self._encode(messages)
@@ -196,7 +196,7 @@ class KafkaPublisher:
         try:
             client = self._open_client()
         except Exception as error:
-            return f"the client cannot be made: {type(error).__name__}"
+            return f"the Kafka client could not be created: {type(error).__name__}"
         answer = client.probe(self._probe_timeout)
         if client.is_broken:
             self._forget(client)
@@ -221,7 +221,7 @@ class KafkaPublisher:
             return [*problems, (f"{where(alias)} publishes to Kafka, but {_MISSING}.", _INSTALL)]
         refused = config_problem(read) if read is not None else None
         if refused is not None:
-            hint = "The properties are librdkafka's; values are text, numbers and booleans."
+            hint = "Use librdkafka's property names, with strings, numbers or booleans as values."
             problems.append(
                 (f"{where(alias)}['CONFIG'] is refused by the client: {refused}.", hint)
             )
@@ -244,7 +244,7 @@ class KafkaPublisher:
             try:
                 record = to_kafka(message)
             except UnicodeEncodeError:
-                reason = "it holds a lone surrogate, which is no Unicode text"
+                reason = "it contains a lone surrogate, which is not valid Unicode"
                 refused.append(Receipt(message.id, Outcome.REJECTED, reason))
             else:
                 sendings.append(Sending(message.id, topic, record))

@@ -93,8 +93,8 @@ def from_kafka(record: KafkaRecord, properties: RecordProperties, *, attempt: in
         schema = int.from_bytes(value[1:_PREAMBLE], "big")
         raise MalformedMessage(
             "body",
-            f"is in Confluent's wire format, with the schema {schema} of a schema registry: it is not read"
-            " here. Have its producer write JSON without one",
+            f"is in Confluent's wire format, with the schema {schema} of a schema registry, which"
+            " is not supported. Configure the producer to write plain JSON",
         )
     message = from_amqp(properties, value, attempt=attempt)
     if f"{PREFIX}{PACKED_HEADERS}" in properties.headers:

@@ -28,8 +28,8 @@ from django_outbox.rabbitmq.topology import (
 from django_outbox.routing import Routes, matches
 
 _NOT_ASKED = (
-    "Of the bindings, only those that OUTBOX['TOPOLOGY'] asks for were compared: the broker was not looked"
-    " at. With a MANAGEMENT_URL there, those of every service are."
+    "Only the bindings in OUTBOX['TOPOLOGY'] were compared, and the broker was not asked. Set"
+    " MANAGEMENT_URL in that setting to compare the bindings of every service."
 )
 
 
@@ -40,7 +40,8 @@ class RabbitMQBroker(Broker):
     """
 
     conflict_hint = (
-        "What exists cannot be changed: empty and delete it, or give the new one another name."
+        "RabbitMQ cannot change an existing queue or exchange. Empty and delete it, or give the"
+        " new one another name."
     )
 
     def __init__(self, alias: str = "") -> None:
@@ -151,7 +152,8 @@ def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> di
         exchange = str(options["EXCHANGE"])
         if not any(binding_matches(key, topic) for _, key in _queues_behind(exchange, bindings)):
             found[topic] = (
-                f"{topic!r} goes to the exchange {exchange!r}, and no queue is bound there for it."
+                f"{topic!r} is published to the exchange {exchange!r}, but no queue is bound to"
+                " that exchange for this topic."
             )
     return found
 
@@ -193,8 +195,9 @@ def _queue_of(known: Topology, name: str, queue: str) -> tuple[WorkQueue, tuple[
     if not patterns:
         queues = ", ".join(each.name for each in known.queues) or "none"
         raise NoQueueOfConsumer(
-            f"No consumer {name!r} is declared in this project, and OUTBOX['TOPOLOGY'] has no queue of"
-            f" that name. Name its queue by --queue. Known queues: {queues}."
+            f"No consumer {name!r} is declared in this project, and OUTBOX['TOPOLOGY'] has no"
+            " queue of that name. Specify the consumer's queue with --queue. Known queues:"
+            f" {queues}."
         )
     its_own = [each for each in known.queues if name in each.consumers]
     covering = [each for each in known.queues if not each.consumers and _covers(each, patterns)]
@@ -204,10 +207,10 @@ def _queue_of(known: Topology, name: str, queue: str) -> tuple[WorkQueue, tuple[
     topics = ", ".join(patterns)
     which = ", ".join(each.name for each in found)
     raise NoQueueOfConsumer(
-        f"The topics of {name!r} ({topics}) reach several queues: {which}. Name one by --queue."
+        f"The topics of {name!r} ({topics}) reach several queues: {which}. Choose one with --queue."
         if found
-        else f"No queue of OUTBOX['TOPOLOGY'] is bound for all topics of {name!r} ({topics}). Name its"
-        " queue by --queue."
+        else f"No queue of OUTBOX['TOPOLOGY'] is bound for all topics of {name!r} ({topics})."
+        " Specify the consumer's queue with --queue."
     )
 
 

@@ -55,17 +55,17 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def too_many_partitions(queue: str, number: int) -> checks.Warning:
     return checks.Warning(
-        f"The queue {queue!r} has {number} partitions. Above 64, a restart of RabbitMQ may give an aggregate"
-        " another one, where its next event overtakes those that wait.",
-        hint="Make it 64 at most, or let the partitions run empty before such a restart.",
+        f"The queue {queue!r} has {number} partitions. With more than 64, a restart of RabbitMQ"
+        " can move an aggregate to another partition, so its events may be handled out of order.",
+        hint="Use at most 64 partitions, or empty the partitions before restarting RabbitMQ.",
         id="django_outbox.W031",
     )
 
 
 def no_dead_letters(whose: str) -> checks.Warning:
     return checks.Warning(
-        f"{whose} no dead-letter exchange: RabbitMQ throws away what is rejected.",
-        hint="Describe the queue in OUTBOX['TOPOLOGY'] and make it by outbox_topology, or give it"
-        f" the argument {DEAD_LETTER_ARGUMENT!r}.",
+        f"{whose} no dead-letter exchange, so RabbitMQ discards rejected messages.",
+        hint="Define the queue in OUTBOX['TOPOLOGY'] and create it with outbox_topology, or give"
+        f" it the argument {DEAD_LETTER_ARGUMENT!r}.",
         id="django_outbox.W025",
     )

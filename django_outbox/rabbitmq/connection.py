@@ -221,7 +221,7 @@ class Connection:
         reason = f"{_address(connection)}: {why_lost(error)}"
         if self._untried and not self._reason:
             logger.info(
-                "Trying the next host, because of %s",
+                "Could not connect to %s. Trying the next host.",
                 reason,
                 extra={"event": "connection_failed", "reason": reason},
             )
@@ -306,7 +306,7 @@ def _meaning(error: BaseException) -> str:
         case exceptions.ConnectionBlockedTimeout():
             return "the broker kept the connection blocked (memory or disk alarm)"
         case exceptions.IncompatibleProtocolError():
-            return "what answers there does not speak AMQP 0-9-1"
+            return "the server at this address does not speak AMQP 0-9-1"
         case ssl.SSLCertVerificationError():
             return f"the broker's certificate is not trusted: {error.verify_message}"
         case ssl.SSLError():
@@ -325,7 +325,7 @@ def _meaning(error: BaseException) -> str:
         return "no answer in time"
     # pika 1.5 and later raise this when they read text as a frame size.
     if type(error).__name__ == "FrameTooLargeError":
-        return "what answers there does not speak AMQP 0-9-1"
+        return "the server at this address does not speak AMQP 0-9-1"
     return ""
 
 

@@ -110,9 +110,9 @@ class QueueConsumer(Receiver[Delivery]):
     """Receives messages from RabbitMQ queues, runs their handlers and acknowledges them."""
 
     too_long = (
-        "RabbitMQ waits {:g} s for an ack (consumer_timeout), then takes the message back, and ends the"
-        " connection. Have the handler do less at a time, or raise that setting and"
-        " OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT']."
+        "RabbitMQ waits {:g} s for an ack (consumer_timeout), and then requeues the message and"
+        " disconnects the consumer. Make the handler faster, or increase both consumer_timeout"
+        " and OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT']."
     )
 
     def __init__(
@@ -196,8 +196,9 @@ class QueueConsumer(Receiver[Delivery]):
         if self._prefetch.size < before and not self._has_reduced:
             self._has_reduced = True
             logger.warning(
-                "A message takes %.2f s here: RabbitMQ, which waits %g s for an ack, would take back the"
-                " last of %d that it hands over in advance from each queue. From here on that is %d.",
+                "Handling a message takes %.2f s, and RabbitMQ waits only %g s for an ack."
+                " Reducing the prefetch limit per queue from %d to %d, so that prefetched"
+                " messages do not time out.",
                 self._prefetch.seconds,
                 self.timeout,
                 before,
@@ -349,13 +350,13 @@ def may_be_poison(delivery: Delivery) -> bool:
 def _advice(at: str, obstacle: CloseReason) -> str:
     if obstacle.code == ACCESS_REFUSED:
         return (
-            f"RabbitMQ at {at} does not let outbox_consume read its queue: {obstacle.text}. Give this user the"
-            " permission to read it."
+            f"RabbitMQ at {at} does not let outbox_consume read its queue: {obstacle.text}. Give"
+            " this user the permission to read the queue."
         )
     return (
-        f"RabbitMQ at {at} says: {obstacle.text}. The queues and exchanges that outbox_consume reads from and"
-        " sends retries and dead letters to are described in OUTBOX['TOPOLOGY'] and made by manage.py"
-        " outbox_topology."
+        f"RabbitMQ at {at} says: {obstacle.text}. Define the queue in OUTBOX['TOPOLOGY'] and run"
+        " manage.py outbox_topology, which also creates the queues and exchanges for retries and"
+        " dead letters."
     )
 
 

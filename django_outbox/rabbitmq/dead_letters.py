@@ -65,9 +65,9 @@ _COUNT_TIMEOUT: Final = 2.0
 #: Descriptions of the reasons for which RabbitMQ itself dead-letters a message.
 _BROKERS_REASONS: Final = {
     "rejected": "rejected by its consumer",
-    "expired": "nobody took it in time",
+    "expired": "expired before a consumer received it",
     "maxlen": "its queue was full",
-    "delivery_limit": "delivered too often: it may end its consumers",
+    "delivery_limit": "delivered too often: it may be crashing its consumers",
 }
 
 
@@ -130,16 +130,16 @@ class RabbitMQDeadLetters:
         limit = limit_in_force(own, policy, _default_limit(broker))
         if limit is not None:
             remedy = (
-                "Have a policy lift the limit (delivery-limit -1), which is seen where OUTBOX['TOPOLOGY'] has a"
-                " MANAGEMENT_URL."
+                "Remove the limit with a policy (delivery-limit -1), and set MANAGEMENT_URL in"
+                " OUTBOX['TOPOLOGY'] so that the policy can be read."
                 if own in (None, NO_LIMIT)
-                else "Have its letters moved by a shovel to a queue without a limit (x-delivery-limit"
-                f" {NO_LIMIT}, as outbox_topology makes it, or a classic queue), and look there."
+                else "Use a shovel to move the messages to a classic queue or to a quorum queue"
+                f" with x-delivery-limit {NO_LIMIT}, and list them there."
             )
             raise DeadLettersUnavailable(
-                f"{queue!r} is a quorum queue with a delivery limit of {limit}: RabbitMQ throws away what was"
-                " looked at more often, and from version 4.3 on perhaps at the first look. Nothing was"
-                f" touched. {remedy}"
+                f"{queue!r} is a quorum queue with a delivery limit of {limit}. Listing a message"
+                " counts as a delivery, so RabbitMQ could drop it (from version 4.3, even on the"
+                f" first listing). The queue was not read. {remedy}"
             )
 
     def _go_through(
@@ -153,7 +153,9 @@ class RabbitMQDeadLetters:
             while visit.seen < number and not visit.interruption and not reading.is_closed:
                 portion = reading.portion(min(number - visit.seen, _PORTION))
                 if not portion and not reading.is_closed:
-                    visit.interruption = "another consumer of this queue has taken the rest"
+                    visit.interruption = (
+                        "another consumer of this queue has received the remaining messages"
+                    )
                 chosen: list[tuple[Delivery, DeadLetter]] = []
                 for delivery in portion:
                     letter = _letter(delivery)
@@ -184,7 +186,7 @@ class RabbitMQDeadLetters:
         waiting: list[tuple[Delivery, Outgoing]] = []
         for delivery, letter in chosen:
             if work_queue is None and not letter.queue:
-                visit.refused["nothing says which queue it was in"] += 1
+                visit.refused["the headers do not name the original queue"] += 1
                 continue
             entrance = work_queue.entrance if work_queue else ("", letter.queue)
             waiting.append((delivery, _fresh_copy(delivery, *entrance)))
@@ -208,7 +210,7 @@ class RabbitMQDeadLetters:
 def _why_refused(receipt: Receipt) -> str:
     if not receipt.is_unroutable:
         return receipt.reason
-    return f"the queue they were in is not there, or may not be written to ({receipt.reason})"
+    return f"the original queue does not exist, or this user may not write to it ({receipt.reason})"
 
 
 class _Portions(Subscription):
@@ -261,14 +263,16 @@ def _declare(
 def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
     if reason.code == NOT_FOUND:
         return DeadLettersUnavailable(
-            f"RabbitMQ has no queue {queue!r}. Those of OUTBOX['TOPOLOGY'] are made by outbox_topology."
+            f"RabbitMQ has no queue {queue!r}. Run outbox_topology to create the queues in"
+            " OUTBOX['TOPOLOGY']."
         )
     if reason.code == ACCESS_REFUSED:
         return DeadLettersUnavailable(
-            f"The user of OUTBOX['TOPOLOGY'] may not look into {queue!r}. It needs the permissions to"
-            f" configure and to read what begins with that name. RabbitMQ says: {reason.text}"
+            f"The RabbitMQ user of OUTBOX['TOPOLOGY'] may not read {queue!r}. It needs the"
+            " permissions to configure and to read all queues whose names begin with that name."
+            f" RabbitMQ says: {reason.text}"
         )
-    return DeadLettersUnavailable(f"RabbitMQ does not let {queue!r} be looked at: {reason.text}")
+    return DeadLettersUnavailable(f"Could not read the RabbitMQ queue {queue!r}: {reason.text}")
 
 
 def _lock_queue(broker: AskingConnection, queue: str) -> None:
@@ -283,8 +287,8 @@ def _lock_queue(broker: AskingConnection, queue: str) -> None:
             raise _refused(queue, answer)
         if monotonic() > until:
             raise DeadLettersUnavailable(
-                f"Another process has been looking at the letters in {queue!r}, or moving them, for"
-                f" {_PATIENCE:g} s. Try again when it is done."
+                f"Another process has been listing or moving the dead letters in {queue!r} for"
+                f" {_PATIENCE:g} s. Try again when it has finished."
             )
         sleep(0.1)
 
@@ -345,7 +349,9 @@ def _own_limit(broker: AskingConnection, queue: str) -> int | None:
                 break  # a stream
             case name, value:
                 arguments[name] = _argument(value)
-    raise DeadLettersUnavailable(f"{queue!r} is no queue whose letters can be looked at.")
+    raise DeadLettersUnavailable(
+        f"Cannot list dead letters in {queue!r}: it is not a classic or quorum queue."
+    )
 
 
 def _default_limit(broker: AskingConnection) -> int | None:

@@ -191,7 +191,7 @@ def _value(name: str, value: object) -> bytes:
 def _short(text: str, part: str) -> bytes:
     raw = utf8(text, part)
     if len(raw) > SHORT_STRING_BYTES:
-        raise UnsendableMessage(part, f"takes {len(raw):,} bytes; AMQP carries 255")
+        raise UnsendableMessage(part, f"takes {len(raw):,} bytes, but AMQP allows at most 255")
     return bytes((len(raw),)) + raw
 
 
@@ -207,7 +207,9 @@ def utf8(text: str, part: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        raise UnsendableMessage(part, "holds a lone surrogate, which is no Unicode text") from None
+        raise UnsendableMessage(
+            part, "contains a lone surrogate, which is not valid Unicode"
+        ) from None
 
 
 #: A cached encoder for strings that repeat between messages: header names, topics and the source.
@@ -448,7 +450,7 @@ def parse_properties(raw: bytes) -> RawProperties:
     try:
         fault = _read_fields(raw, pieces, read)
     except (struct.error, IndexError):
-        fault = "its properties break off"
+        fault = "its properties are truncated"
     table = pieces.pop("headers", b"\0\0\0\0")[_LENGTH.size :]
     headers: dict[str, Any] = {}
     at, size = 0, len(table)

@@ -76,7 +76,7 @@ def _read(
     except OSError as error:
         raise _unavailable(parts, why_lost(error)) from None
     except (HTTPException, ValueError, KeyError, TypeError):
-        raise _unavailable(parts, "what answers there is no management API") from None
+        raise _unavailable(parts, "the server at this address is not a management API") from None
 
 
 def _client(parts: SplitResult, connection: ConnectionOptions) -> HTTPConnection:

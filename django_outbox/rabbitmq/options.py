@@ -206,11 +206,13 @@ def _address(url: Any) -> Address:
         parts = urlsplit(url) if isinstance(url, str) else None
         port = parts.port if parts else None
     except ValueError:
-        raise WrongValue("is no URL: host and port cannot be told apart.", _URL_HINT) from None
+        raise WrongValue(
+            "is not a valid URL: its host and port cannot be parsed.", _URL_HINT
+        ) from None
     if parts is None or parts.scheme not in {"amqp", "amqps"}:
         raise WrongValue("must begin with amqp:// or amqps://.", _URL_HINT)
     if not parts.hostname:
-        raise WrongValue("names no host.", _URL_HINT)
+        raise WrongValue("has no host name.", _URL_HINT)
     if (parts.username is None) != (parts.password is None):
         raise WrongValue("needs both a user name and a password, or neither.", _URL_HINT)
     tls = parts.scheme == "amqps"
@@ -228,7 +230,7 @@ def _address(url: Any) -> Address:
 def _virtual_host(parts: SplitResult) -> str:
     path = parts.path.removeprefix("/")
     if "/" in path or parts.fragment:
-        raise WrongValue("has more than a virtual host behind the port.", _URL_HINT)
+        raise WrongValue("must have only a virtual host after the port.", _URL_HINT)
     return unquote(path) or "/"
 
 
@@ -238,7 +240,8 @@ def _query(parts: SplitResult) -> dict[str, Any]:
         if name not in _QUERY_KEYS:
             raise WrongValue(
                 "has a parameter that is not known.",
-                f"Known parameters: {', '.join(_QUERY_KEYS)}; everything else is an option.",
+                f"Known parameters: {', '.join(_QUERY_KEYS)}. Set anything else as a separate"
+                " option.",
             )
         try:
             found[name] = _heartbeat(int(value)) if name == "heartbeat" else seconds(float(value))
@@ -251,7 +254,7 @@ def _heartbeat(value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= 65_535:
         raise WrongValue(
             "must be a whole number of seconds from 1 to 65,535.",
-            "Without heartbeats a dead connection looks alive until something is published.",
+            "Without heartbeats, a broken connection is not detected until something is published.",
         )
     return value
 
@@ -274,7 +277,9 @@ def _tls(value: Any) -> TlsOptions:
         raise WrongValue("['verify'] must be True or False.")
     files = {name: _file(name, value.get(name)) for name in ("ca", "cert", "key")}
     if files["key"] and not files["cert"]:
-        raise WrongValue("has a key without a cert.", "Both make the client's certificate.")
+        raise WrongValue(
+            "has a key without a cert.", "Set both 'cert' and 'key' to use a client certificate."
+        )
     server_hostname = value.get("server_hostname")
     tls = TlsOptions(**files, verify=verify, server_hostname=server_hostname)
     try:
@@ -282,7 +287,8 @@ def _tls(value: Any) -> TlsOptions:
     except (OSError, ssl.SSLError) as error:
         raise WrongValue(
             f"cannot be used: {type(error).__name__}.",
-            "ca, cert and key are PEM files; the key has no passphrase and belongs to the cert.",
+            "'ca', 'cert' and 'key' must be PEM files. The key must match the certificate and"
+            " must not have a passphrase.",
         ) from None
     return tls
 

@@ -511,9 +511,11 @@ class ConfirmingConnection(Connection):
             return  # the connection has ended, and on_closed reports why
         reason = refusal(error)
         if reason.code == NOT_FOUND:
-            reason = replace(reason, text=f"{reason.text} (manage.py outbox_topology makes it)")
+            reason = replace(
+                reason, text=f"{reason.text} (run manage.py outbox_topology to create it)"
+            )
         if not was_ready:
-            self.cut(CloseReason(f"the broker opens no channel: {reason.text}"))
+            self.cut(CloseReason(f"the broker refused to open a channel: {reason.text}"))
             return
         for batch in list(self._batches):
             if batch.written:
@@ -521,7 +523,7 @@ class ConfirmingConnection(Connection):
         self.loop.call_later(0, self._open_channel)
 
     def _on_blocked(self, connection: Any, frame: Any) -> None:
-        self._blocked = CloseReason(f"the broker takes no messages: {frame.method.reason}")
+        self._blocked = CloseReason(f"the broker is blocking publishers: {frame.method.reason}")
         self.loop.call_later(_BLOCKED_GRACE, self._end_blocked)
 
     def _end_blocked(self) -> None:
@@ -602,7 +604,9 @@ class ConfirmingConnection(Connection):
 # Finding the message that makes the broker close the channel. The broker does not say which message
 # it was, and it discards everything that was sent afterwards.
 
-_NEIGHBOUR: Final = CloseReason("a neighbour made the broker close the channel", Outcome.NOT_SENT)
+_NEIGHBOUR: Final = CloseReason(
+    "another message in the batch made the broker close the channel", Outcome.NOT_SENT
+)
 #: Reply codes for a missing permission or resource, which are not the message's fault.
 _SETUP_CODES: Final = frozenset({ACCESS_REFUSED, NOT_FOUND})
 #: Reply codes for internal broker errors, after which another attempt may succeed.

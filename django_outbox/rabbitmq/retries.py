@@ -116,7 +116,8 @@ class Republisher:
             # This happens, for example, if the headers fill a frame and leave no room for the
             # reason.
             logger.error(
-                "A message from %r is rejected as is: %s",
+                "Rejecting a message from %r without recording a reason, because its copy was"
+                " refused: %s",
                 delivery.queue,
                 receipt.reason,
                 extra={
@@ -132,7 +133,8 @@ class Republisher:
         delay = retry_delay(self._failures, outbox_settings().outage).total_seconds()
         self._held_until = monotonic() + delay
         logger.error(
-            "%s held back unacknowledged, as no copy can be put aside: %s. Trying again in %.1f s.",
+            "%s left unacknowledged, because publishing to a wait queue or dead-letter queue"
+            " failed: %s. Trying again in %.1f s.",
             messages_in_words(len(self._held)),
             receipt.reason,
             delay,

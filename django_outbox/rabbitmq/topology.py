@@ -350,7 +350,8 @@ def read_topology(
     for name in filter(found.queue_of, other_dead):
         reader.add(
             f"{WHERE}['DEAD_LETTER_QUEUES'] has {name!r}, which is a work queue.",
-            "Name the queues that hold what was given up; those of QUEUES are known.",
+            "List only additional dead-letter queues. Those that belong to QUEUES are included"
+            " automatically.",
         )
     return found, reader.problems
 
@@ -496,8 +497,9 @@ def _find(item: Item, broker: Callable[[], AskingConnection], *, dry_run: bool) 
 
 
 _WHY_KEPT: Final = (
-    "a restart of RabbitMQ may give aggregates other partitions, where events overtake those that wait. To end"
-    " that, upgrade and stop all relays, let the partitions run empty, stop their consumers, and run this again"
+    "a restart of RabbitMQ can move aggregates to other partitions, so events may be handled out"
+    " of order. To fix this, upgrade and stop all relays, wait until the partitions are empty,"
+    " stop their consumers, and run this command again"
 )
 
 
@@ -541,7 +543,7 @@ def _unbind_former(queue: WorkQueue, channel: Any, done: Callable[[Any], None]) 
 def _unknown_type(item: Exchange) -> str:
     if item.kind == CONSISTENT_HASH:
         return f"partitions need a plugin on the broker: rabbitmq-plugins enable {_PLUGIN}"
-    return f"the broker knows no exchanges of type {item.kind!r}"
+    return f"the broker does not support exchanges of type {item.kind!r}"
 
 
 class AskingConnection(Connection):

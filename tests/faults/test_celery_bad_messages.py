@@ -73,7 +73,7 @@ def bad_calls() -> dict[str, tuple[Any, str]]:
         "no argument": (call(body=b"[[], {}, {}]"), no_event),
         "keywords": (call(body=b'[[{}], {"x": 1}, {}]'), no_event),
         "nil id": (call(ce_id=NIL), "id is the nil UUID"),
-        "an id without a character": (call(ce_id="\0"), "id holds a NUL character"),
+        "an id without a character": (call(ce_id="\0"), "id contains a NUL character"),
         "no version": (
             call(body=event(schemaversion="two")),
             "schemaversion is not a number from 1 to 32,767",

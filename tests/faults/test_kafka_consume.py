@@ -46,7 +46,7 @@ def order(aggregate: int = 0, **payload: Any) -> Message:
 def start(workers: Workers, group: Group, *arguments: str, **more: Any) -> Process:
     Balance.objects.get_or_create(account="sales")
     process = workers.outbox_consume(group.outbox, "--queue", group.queue, *arguments, **more)
-    process.wait_for_line("partitions are read here")
+    process.wait_for_line("this process now reads")
     return process
 
 

@@ -47,7 +47,7 @@ def test_a_dead_letter_that_finds_no_place_waits_and_is_not_lost(
     group.publish(rejected, good)
     cluster.fail("produce", TOPIC_REFUSED, TOPIC_REFUSED)
     consumer = start(workers, group)
-    consumer.wait_for_line("waits in its place: the broker says TOPIC_AUTHORIZATION_FAILED")
+    consumer.wait_for_line("is paused: the broker says TOPIC_AUTHORIZATION_FAILED")
     workers.diary.wait_for("handled", good.id)
     [letter] = group.dead_letters()
     assert header(letter, "ce_id") == str(rejected.id)

@@ -414,7 +414,7 @@ def test_a_broker_that_falls_silent_is_an_outage_also_for_what_is_to_be_set_asid
         workers.diary.wait_for("handling", message.id)
         proxy.stall()
         gate.touch()
-        said = f"can be put aside: 127.0.0.1:{proxy.port}: {NO_ANSWER}"
+        said = f"dead-letter queue failed: 127.0.0.1:{proxy.port}: {NO_ANSWER}"
         wait_until(lambda: re.search(said, consumer.text), "it tells of the outage", every=0.05)
         proxy.flow()
         [(properties, _)] = plant.dead_letters(at_least=1)
@@ -571,7 +571,7 @@ def test_messages_that_wait_behind_slow_ones_are_handled_and_not_dead_lettered(
         )
         assert dead(plant) == 0
         assert consumer.stop() == 0
-    assert consumer.text.count("hands over in advance from each queue") == 1
+    assert consumer.text.count("Reducing the prefetch limit") == 1
     plant.remove()
 
 

@@ -52,7 +52,7 @@ def bad_messages() -> dict[str, tuple[bytes, Any, str]]:
         "a batch": (
             b"[]",
             properties(content_type="application/cloudevents-batch+json"),
-            "content_type is a batch of CloudEvents; send each by itself",
+            "content_type is a batch of CloudEvents; send each event separately",
         ),
         "no UTF-8": (b'{"n": "\xe9"}', properties(), "body is not UTF-8"),
         "endless nesting": (
@@ -71,7 +71,7 @@ def bad_messages() -> dict[str, tuple[bytes, Any, str]]:
         "an id without a character": (
             body,
             properties(headers=without("ce-id"), message_id="\0"),
-            "id holds a NUL character",
+            "id contains a NUL character",
         ),
         "nil id": (
             body,
@@ -172,7 +172,7 @@ def test_a_message_whose_headers_have_no_room_for_a_reason_is_rejected_as_it_is(
     plant.wait_for_dead(1)
     [(dead, _)] = plant.dead_letters()
     assert dead.headers["x-death"][0]["reason"] == "rejected"
-    consumer.wait_for_line("rejected as is")
+    consumer.wait_for_line("because its copy was refused")
     good = received(body='{"amount": 1}')
     Balance.objects.get_or_create(account="sales")
     plant.publish(good)

@@ -204,7 +204,7 @@ def test_a_memory_alarm_is_an_outage_until_it_is_over(on_node):
         assert set(outcomes(receipts)) <= {Outcome.CONFIRMED, Outcome.BROKER_DOWN}
         assert outcomes(receipts)[Outcome.BROKER_DOWN]
         down = [r for r in receipts if r.outcome is Outcome.BROKER_DOWN]
-        assert "takes no messages: low on memory" in down[0].reason
+        assert "blocking publishers: low on memory" in down[0].reason
         assert "low on memory" in publisher.probe()
         assert outcomes(publisher.publish(sent[1:3])) == {Outcome.BROKER_DOWN: 2}
     wait_until(lambda: publisher.probe() == "", "the alarm is over")

@@ -67,7 +67,7 @@ def test_topics_and_queues_of_kafka_are_compared_too(outbox_settings: Settings) 
     }
     outbox_settings(PUBLISHERS={"default": publisher}, TOPOLOGY={})
     assert compared() == [
-        "'parcel.sent' goes to OUTBOX['PUBLISHERS']['default'], whose TOPICS have no Kafka topic for it.",
+        "'parcel.sent' is routed to OUTBOX['PUBLISHERS']['default'], but its TOPICS option has no Kafka topic for it.",
         "The consumer 'search' handles 'product.*', but none of its queues is bound to that topic.",
         FOREIGN,
     ]
@@ -80,13 +80,13 @@ def test_without_a_broker_the_settings_are_compared_and_it_says_so(
     outbox_settings(**outbox("amqp://nobody.there", "events", QUEUES=queues))
     *found, note = compared()
     assert found == [
-        "'parcel.sent' goes to the exchange 'events', and no queue is bound there for it.",
+        "'parcel.sent' is published to the exchange 'events', but no queue is bound to that exchange for this topic.",
         unwanted("ledger"),
         "The queue 'old' is bound to letter.#, but no consumer handles any of these topics.",
         "The consumer 'search' handles 'product.*', but none of its queues is bound to that topic.",
         FOREIGN,
     ]
-    assert "the broker was not looked at" in note
+    assert "MANAGEMENT_URL" in note
 
 
 def test_with_the_management_api_the_bindings_of_every_service_are_compared(
@@ -102,7 +102,7 @@ def test_with_the_management_api_the_bindings_of_every_service_are_compared(
     call_command("outbox_topology", stdout=StringIO())
     parcels = broker.queue(exchange, "parcel.#")  # another service's
     assert compared() == [
-        f"'invoice.paid' goes to the exchange '{exchange}', and no queue is bound there for it.",
+        f"'invoice.paid' is published to the exchange '{exchange}', but no queue is bound to that exchange for this topic.",
         FOREIGN,
     ]
     # What an earlier version of the settings asked for is still there.

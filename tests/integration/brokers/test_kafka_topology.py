@@ -58,7 +58,7 @@ def test_a_topic_with_other_partitions_is_named_and_left_as_it_is(
 ) -> None:
     topic = configured(PARTITIONS=3)
     kafka.make_topic(topic, partitions=2)
-    with pytest.raises(CommandError, match=r"^1 of .* More partitions move"):
+    with pytest.raises(CommandError, match=r"^1 of .* Adding partitions"):
         command()
     assert len(kafka.partitions(topic)) == 2
 

@@ -259,7 +259,7 @@ def test_a_consumer_that_nobody_knows_is_refused_with_the_queues_that_are_known(
     database, outbox_settings
 ):
     outbox_settings(TOPOLOGY={"QUEUES": {"ledger": {"BINDINGS": ["#"]}}})
-    with pytest.raises(CommandError, match=r"by --queue\. Known queues: ledger"):
+    with pytest.raises(CommandError, match=r"--queue\. Known queues: ledger"):
         call_command("outbox_replay", "--all", "--new-consumer", "leger", stdout=StringIO())
     with pytest.raises(CommandError, match=r"--queue .* --new-consumer"):
         call_command("outbox_replay", "--all", "--queue", "ledger", stdout=StringIO())

@@ -255,7 +255,7 @@ WRONG = {
     "a topic Kafka cannot have": ({"SERVERS": "h:1", "TOPICS": "a b"}, "no usable Kafka topic"),
     "an unsafe property": (
         {"SERVERS": "h:1", "TOPICS": "t", "CONFIG": {"acks": 1}},
-        "must not hold 'acks'",
+        "must not contain 'acks'",
     ),
     "an unknown property": (
         {"SERVERS": "h:1", "TOPICS": "t", "CONFIG": {"compresion.type": "lz4"}},

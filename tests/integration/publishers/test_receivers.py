@@ -64,7 +64,7 @@ def test_a_topology_that_connects_by_itself_is_rabbitmqs(
     [
         (["ledger"], "nobody", "has no 'nobody'. Known: console, default"),
         (["ledger"], "console", "publisher 'console'"),
-        (["ledger", "search"], "", "start a process for each"),
+        (["ledger", "search"], "", "for each --queue"),
     ],
 )
 def test_what_cannot_be_received_from_is_said(
