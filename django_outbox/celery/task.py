@@ -418,7 +418,9 @@ class ConsumerMixin:
         try:
             message = self._message(argument, args, kwargs)
             if self.topics and not self.declared.takes(message.topic):
-                return Failed(Failure.REJECTED, "the task does not take its topic"), None
+                return Failed(
+                    Failure.REJECTED, "the task does not handle the message's topic"
+                ), None
             if may_be_poison(self.request):
                 return self._process_recorded(message), None
             return self._process(message), None

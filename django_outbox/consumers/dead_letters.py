@@ -190,7 +190,7 @@ def letter_of(
     return DeadLetter(
         id=message_id,
         topic=topic,
-        reason=text_of(headers.get(REASON)) or reason or "nobody said why",
+        reason=text_of(headers.get(REASON)) or reason or "no reason was recorded",
         queue=text_of(headers.get(QUEUE), queue),
         given_up_at=_moment(headers.get(DEAD_AT)) or _moment(time),
         properties=properties,

@@ -140,7 +140,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
 
     In an ordered queue, the message is not retried, because it would block later messages.
     """
-    reason = f"topic {message.topic!r} is taken by no consumer of this queue"
+    reason = f"topic {message.topic!r} is handled by no consumer of this queue"
     if is_ordered:
         return GiveUp(reason)
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
@@ -253,7 +253,7 @@ class AttemptRecord:
         at_work = any(self._is_locked(each) for each in self.consumers)
         missing = [each for each in self.consumers if not self._is_processed(each)]
         if missing and (at_work or (attempt >= max_attempts and self._may_be_at_work(missing))):
-            reason = "another worker may still be at this attempt"
+            reason = "another worker may still be processing the message"
             return attempt, Failed(Failure.POSTPONED, reason, _ASK_AGAIN)
         if not missing:
             self._delete()

@@ -392,7 +392,7 @@ class Receiver(ABC, Generic[D]):
             failures += 1
             delay = retry_delay(failures, outbox_settings().outage).total_seconds()
             logger.warning(
-                "The database %r does not answer; asking again in %.1f s.",
+                "The database %r is unreachable. Trying again in %.1f s.",
                 alias,
                 delay,
                 extra={"event": "database_away", "database": alias},
@@ -481,7 +481,7 @@ def consumers_of(
 def log_given_up(message_id: object, queue: str, reason: str) -> None:
     """Log that a message is being dead-lettered."""
     logger.error(
-        "Message %r from %r is set aside: %s",
+        "Message %r from the queue %r is dead-lettered: %s",
         message_id,
         queue,
         reason,

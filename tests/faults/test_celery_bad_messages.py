@@ -82,7 +82,10 @@ def bad_calls() -> dict[str, tuple[Any, str]]:
             call(large),
             "body has 10,000,008 bytes; OUTBOX['MAX_MESSAGE_BYTES'] allows 1,048,576",
         ),
-        "no topic of ours": (call(task="ledger.picky"), "the task does not take its topic"),
+        "no topic of ours": (
+            call(task="ledger.picky"),
+            "the task does not handle the message's topic",
+        ),
     }
 
 

@@ -255,7 +255,7 @@ def test_a_task_may_reject_or_postpone_its_message(
     assert {each.headers["id"] for each, _ in dead} == {str(rejected.id), str(other.id)}
     assert [each.expiration for each, _ in dead] == [None, None], "it would not stay"
     worker.wait_for_line("will not be retried: its account is closed")
-    worker.wait_for_line("will not be retried: the task does not take its topic")
+    worker.wait_for_line("will not be retried: the task does not handle the message's topic")
     workers.diary.wait_for("handling", postponed.id, times=5)
     assert set(attempts(workers, postponed)) == {1}
     assert attempts(workers, rejected) == [1]
@@ -401,7 +401,7 @@ def test_a_last_attempt_that_outlives_its_connection_takes_effect_and_is_not_dea
         workers.diary.wait_for("handling", message.id)
         second = start(workers, plant)
         proxy.refuse()
-        second.wait_for_line("another worker may still be at this attempt")
+        second.wait_for_line("another worker may still be processing")
         gate.touch()
         workers.diary.wait_for("handled", message.id)
         wait_until(plant.is_empty, "it is acknowledged")

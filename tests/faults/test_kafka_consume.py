@@ -303,7 +303,7 @@ def test_while_the_database_is_away_nothing_is_committed_and_then_all_is_handled
         workers.diary.wait_for("handled", messages[0].id)
         proxy.refuse()
         group.publish(*messages[1:])
-        consumer.wait_for_line("does not answer; asking again")
+        consumer.wait_for_line("is unreachable. Trying again")
         proxy.accept()
         workers.diary.wait_for("handled", times=20)
         assert consumer.stop() == 0

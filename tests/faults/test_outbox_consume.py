@@ -194,7 +194,7 @@ def test_a_topic_of_the_next_version_is_handled_once_that_is_deployed(database, 
         patient, "--queue", plant.queue, "--consumers", "bench.one"
     )
     plant.publish(new)
-    old_version.wait_for_line(f"its topic {new.topic!r} is taken by no consumer of this queue")
+    old_version.wait_for_line(f"its topic {new.topic!r} is handled by no consumer of this queue")
     start(workers, plant)
     assert old_version.stop() == 0
     workers.diary.wait_for("handled", new.id)
@@ -205,7 +205,7 @@ def test_what_no_version_takes_is_dead_lettered_in_the_end(database, plant, work
     start(workers, plant, "--consumers", "bench.one")
     plant.publish(order())
     [(properties, _)] = plant.dead_letters(at_least=1)
-    reason = f"topic {order().topic!r} is taken by no consumer of this queue, attempt 10 of 10"
+    reason = f"topic {order().topic!r} is handled by no consumer of this queue, attempt 10 of 10"
     assert reason_of(properties) == reason
 
 
@@ -439,7 +439,7 @@ def test_while_the_database_is_away_nothing_is_acknowledged_and_then_all_is_hand
         proxy.refuse()
         for message in messages[1:]:
             plant.publish(message)
-        consumer.wait_for_line("does not answer; asking again")
+        consumer.wait_for_line("is unreachable. Trying again")
         assert plant.broker.count(plant.dead_letter_queue) == 0
         proxy.accept()
         for message in messages:
@@ -455,9 +455,9 @@ def test_while_the_database_is_away_nothing_is_acknowledged_and_then_all_is_hand
 def test_it_says_what_it_does_where_the_project_configures_no_logging(database, plant, workers):
     consumer = start(workers, plant, CHILD_LOG="")
     plant.publish(order(do="reject"))
-    consumer.wait_for_line("is set aside: its account is closed")
+    consumer.wait_for_line("is dead-lettered: its account is closed")
     assert consumer.stop() == 0
-    assert consumer.text.count("is set aside") == 1
+    assert consumer.text.count("is dead-lettered") == 1
 
 
 def test_a_missing_topology_is_said_at_once(database, rabbitmq, workers):
@@ -543,7 +543,7 @@ def test_a_last_attempt_that_outlives_its_connection_takes_effect_and_is_not_dea
         plant.settings["URL"] = plant.broker.url
         second = start(workers, plant)
         proxy.refuse()
-        second.wait_for_line("another worker may still be at this attempt")
+        second.wait_for_line("another worker may still be processing")
         gate.touch()
         workers.diary.wait_for("handled", message.id)
         wait_until(plant.is_empty, "it is acknowledged")

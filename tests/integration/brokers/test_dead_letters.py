@@ -260,7 +260,7 @@ def test_what_is_no_event_is_listed_and_its_content_not_shown(plant):
     plant.send_to_queue(b"Erika \xff", pika.BasicProperties(), plant.dead_letter_queue)
     plant.wait_for_dead(1)
     text = run("-v", "2")
-    assert "nobody said why" in text
+    assert "no reason" in text
     letter = text.splitlines()[2].split()[0]
     assert "Erika" not in run("--id", letter)
     assert "not shown" in run("--id", letter)

@@ -86,7 +86,7 @@ def test_a_topic_that_no_consumer_wants_is_acknowledged_and_counted_where_the_qu
         assert passed is None
         dead = plant.dead_letters(at_least=3)
         assert {reason_of(properties) for properties, _ in dead} == {
-            "topic 'invoice.archived' is taken by no consumer of this queue, attempt 1 of 1"
+            "topic 'invoice.archived' is handled by no consumer of this queue, attempt 1 of 1"
         }
     plant.remove()
 
