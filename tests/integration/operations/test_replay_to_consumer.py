@@ -192,7 +192,7 @@ def test_the_first_that_is_not_confirmed_stops_it_and_says_how_to_go_on(
         assert said.startswith("Stopped after 2 messages")
         assert str(rows[2].message_id) in said
         received(narrow, 2)
-        since = said.partition("--since ")[2].partition(";")[0]
+        since = said.partition("--since ")[2].split()[0].rstrip(".")
         call_command(
             "outbox_replay",
             "--new-consumer=ledger",
@@ -250,7 +250,7 @@ def test_a_task_of_celery_is_called_by_the_publisher_that_knows_it(
 def test_where_it_is_not_clear_which_queue_nothing_is_sent(database, outbox_settings, queues, hint):
     outbox_settings(TOPOLOGY={"QUEUES": queues})
     declare_consumer()
-    with pytest.raises(NoQueueOfConsumer, match="Name") as refused:
+    with pytest.raises(NoQueueOfConsumer, match="--queue") as refused:
         replay_to_consumer(every_message(), "ledger")
     assert hint in str(refused.value)
 
