@@ -63,7 +63,7 @@ class MessageAction:
         return self.action.name
 
     def takes_now(self, selection: Selection | None = None) -> Q:
-        """Return the condition for the unleased messages that the action applies to."""
+        """Return the condition for messages that the action can change and no relay has leased."""
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
         return (
             self.action.takes if selection is None else self.action.takes_from(selection)

@@ -35,7 +35,7 @@ else:
 
 
 class IndexedList(ChangeList):
-    """A change list with a fixed ordering, because any other would sort the whole table."""
+    """A change list with a fixed ordering, because an unindexed one would sort the whole table."""
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
         """Return the admin class's ordering, and ignore any ordering in the query string."""
@@ -52,7 +52,7 @@ class ThemedActionForm(ActionForm):
 
 
 class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
-    """A read-only admin. It requires Django's ``view`` permission and no other."""
+    """A read-only admin. Viewing its pages requires the model's ``view`` permission."""
 
     sortable_by = ()  # no other order has an index
     action_form = ThemedActionForm
@@ -132,7 +132,7 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:
-        """Return False, because rows are deleted only by pruning."""
+        """Return False, because the admin must not delete rows. Use ``outbox_prune`` for that."""
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:

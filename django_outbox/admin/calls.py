@@ -1,4 +1,7 @@
-"""The admin pages that list calls to other systems and let an operator record unknown outcomes."""
+"""The admin pages for external calls, which are the requests made with ``once_outside``.
+
+If the outcome of a call is unknown, an operator can record whether the call took effect.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ MOST = 500
 
 
 class CallStateFilter(admin.SimpleListFilter):
-    """A filter by call state. It shows unresolved calls by default, because they need attention."""
+    """A filter by the state of an external call.
+
+    By default it shows the calls whose outcome is unknown, because they need attention.
+    """
 
     title = _("state")
     parameter_name = "state"
@@ -46,7 +52,7 @@ class CallStateFilter(admin.SimpleListFilter):
         return [{**first, "display": _("unresolved")}, *others]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the calls in the selected state. A search ignores this filter."""
+        """Return the external calls in the selected state, or in any state during a search."""
         if self.value() == "all" or request.GET.get("q"):
             return queryset
         if self.value() in CallState.values:
@@ -63,7 +69,7 @@ class OutcomeField(forms.JSONField):
 
 
 class ResolveForm(ReasonForm):
-    """A form that asks whether the calls took effect and what value they returned."""
+    """A form that asks whether the external calls took effect and what value they returned."""
 
     field_order = ("effect", "outcome", "reason")
 
@@ -113,7 +119,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     change_form_template = "admin/django_outbox/externalcall/call.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[ExternalCall]:
-        """Return the calls without loading their stored outcomes."""
+        """Return the external calls without loading their stored outcomes."""
         return super().get_queryset(request).defer("outcome")
 
     def get_ordering(self, request: HttpRequest) -> tuple[str, ...]:
@@ -142,7 +148,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         return super().change_view(request, object_id, form_url, context)
 
     def has_resolve_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may record the outcome of a call."""
+        """Return whether the user may record the outcome of an external call."""
         return self.may(request, "resolve")
 
     @admin.display(description=_("message"))
@@ -167,14 +173,17 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
 
     @admin.action(description=_("Record the outcome of selected calls…"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
-        """Show the page that resolves the selected calls."""
+        """Show the page for recording the outcome of the selected external calls."""
         return resolve_page(self, request, queryset)
 
 
 def resolve_page(
     admin: ExternalCallAdmin, request: HttpRequest, chosen: ExternalCallQuerySet | None = None
 ) -> HttpResponse:
-    """Show the form for unresolved calls. If it is valid, log the action and resolve them."""
+    """Show the form on which an operator records the outcome of external calls.
+
+    If the submitted form is valid, write the admin log and then store the outcome.
+    """
     if request.method != "POST":
         return HttpResponseRedirect(admin.list_address())
     if not admin.has_resolve_permission(request):

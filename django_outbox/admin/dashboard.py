@@ -283,7 +283,10 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 
 
 def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """Render only the dashboard's panel, for dashboard.js. The ``brief`` parameter shortens it."""
+    """Render only the dashboard's panel, for dashboard.js.
+
+    The ``brief`` query parameter selects a shorter panel.
+    """
     return _respond(admin, request, "panel.html", {"is_brief": "brief" in request.GET})
 
 

@@ -69,7 +69,10 @@ def consumer_names(rows: QuerySet[Any]) -> list[str]:
 
 
 class ConsumerFilter(admin.SimpleListFilter):
-    """A filter that offers the consumers registered in this process. Use the search for others."""
+    """A filter that offers the consumers registered in this process.
+
+    To find the rows of any other consumer, enter its name in the search box.
+    """
 
     title = _("consumer")
     parameter_name = "consumer"
@@ -139,7 +142,10 @@ class ProcessedMessageAdmin(ByMessageId[ProcessedMessage]):
 
 
 class StoredResponseAdmin(ReadOnlyAdmin[StoredResponse]):
-    """The admin for stored responses to idempotent requests. It hides bodies, headers and keys."""
+    """The admin for stored responses to idempotent requests.
+
+    It does not show response bodies, headers or idempotency keys.
+    """
 
     list_display = ("id", "method", "status_code", "created_at", "expires_at")
     ordering = ("-expires_at",)

@@ -223,7 +223,7 @@ class MessageList(ChangeList):
         return messages  # of which get_results takes a page of what was found
 
     def get_results(self, request: HttpRequest) -> None:
-        """Load the current page and the result count. Annotate only that page with states."""
+        """Load the current page and the result count. Compute states only for that page's rows."""
         messages = self.queryset
         if self.found is not None:
             # Django paginates the primary keys; then the rows of one page are fetched.
@@ -238,7 +238,7 @@ class MessageList(ChangeList):
 
     @property
     def this_page(self) -> dict[str, Any]:
-        """Return the context for the action bar, as if the list contained only the current page."""
+        """Return the template context for the action bar, as if only this page's rows existed."""
         rows = self.result_list
         return {"model_admin": self.model_admin, "result_list": rows, "result_count": len(rows)}
 

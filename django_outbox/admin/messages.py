@@ -63,7 +63,10 @@ logger = logging.getLogger("django_outbox.admin.messages")
 
 
 def people_can_be_searched() -> bool:
-    """Return whether the encryption app is installed and any event type defines ``index_by``."""
+    """Return whether messages can be searched by a personal value, such as an email address.
+
+    This requires the encryption app and at least one event type that defines ``index_by``.
+    """
     return apps.is_installed("django_outbox.encryption") and any(
         each.index_by for each in all_event_types()
     )

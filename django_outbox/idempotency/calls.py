@@ -44,8 +44,9 @@ M = TypeVar("M", bound=Model)
 def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) -> bool:
     """Insert and commit a row unless ``rows`` already has one. Return whether it was inserted.
 
-    A conflict ends the transaction. Locking the existing row in the same transaction would deadlock
-    on MySQL, where every worker whose insert failed already holds a shared lock on it.
+    If another worker inserts the row first, this function rolls back and does not lock that row.
+    Locking it in the same transaction would deadlock on MySQL, where every worker whose insert
+    failed already holds a shared lock on the row.
     """
     if rows.exists():
         return False
@@ -65,8 +66,9 @@ def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) ->
 def own_transaction(alias: str, remedy: str) -> Iterator[None]:
     """Open a transaction that commits when the block ends.
 
-    Raise ``InTransaction``, with ``remedy`` as its advice, if a transaction other than that of a
-    ``TestCase`` is already open. Raise ``MessageInProgress`` if a row lock times out.
+    Raise ``InTransaction`` if a transaction is already open, unless a ``TestCase`` opened it.
+    ``remedy`` is the advice in that error's message. Raise ``MessageInProgress`` if waiting for a
+    row lock times out.
     """
     database = database_for(alias)
     database.notice_lost_client()
@@ -188,10 +190,11 @@ def once_outside(
 
 
 def _stored_id(alias: str, message: Message, name: str) -> UUID:
-    """Return the message id under which the call is recorded.
+    """Return the message id under which the external request is recorded.
 
-    An older release may have recorded the call under the message's ``unbound_id``. That id is then
-    kept, because the other system has already received a key derived from it.
+    This is normally ``message.id``. An older release may have recorded the request under
+    ``message.unbound_id``, an id that does not depend on the event's source. That id is then kept,
+    because the other system has already received an idempotency key derived from it.
     """
     unbound = message.unbound_id
     if unbound is None:
@@ -206,7 +209,7 @@ def _stored_id(alias: str, message: Message, name: str) -> UUID:
 
 
 def idempotency_key(message_id: UUID, name: str) -> str:
-    """Return the ``Idempotency-Key`` for this message id and call name."""
+    """Return the ``Idempotency-Key`` for a message id and the ``name`` given to ``once_outside``."""
     return str(uuid5(message_id, name) if name else message_id)
 
 
@@ -298,7 +301,7 @@ class _CallReservation:
         return ExternalCall.objects.using(self.alias).filter(**self.identity)
 
     def _lease(self, **changes: Any) -> dict[str, Any]:
-        """Return the column values that reserve the call for this worker."""
+        """Return the column values that reserve the external request for this worker."""
         return {
             "state": CallState.RESERVED,
             "lease_token": self.token,
@@ -308,7 +311,7 @@ class _CallReservation:
         }
 
     def _renew(self) -> None:
-        """Renew the lease before the call. Raise ``CallInProgress`` if the lease was lost."""
+        """Renew the lease before the request is made. Raise ``CallInProgress`` if it was lost."""
         held = self._rows().filter(lease_token=self.token)
         if not held.update(
             lease_expires_at=DatabaseNow() + self.lease,
@@ -383,7 +386,7 @@ class _CallReservation:
 
 
 def _no_lease(state: CallState) -> dict[str, Any]:
-    """Return the column values that set the call's state and clear its lease."""
+    """Return the column values that set an ``ExternalCall`` row's state and clear its lease."""
     return {
         "state": state,
         "lease_token": None,
@@ -441,7 +444,7 @@ def _from_stored(outcome: Any) -> Any:
 
 
 def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
-    """Yield a queryset of the calls with an unknown outcome for each consumer database."""
+    """Yield, for each consumer database, a queryset of external calls with an unknown outcome."""
     aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
     for alias in sorted(aliases):
         if router.allow_migrate_model(alias, ExternalCall):
@@ -453,7 +456,9 @@ def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
 def resolve(
     calls: ExternalCallQuerySet, *, took_effect: bool, outcome: Any = None, reason: str = ""
 ) -> int:
-    """Record whether the unresolved calls in the queryset took effect, and return their number.
+    """Record whether the external calls with an unknown outcome in the queryset took effect.
+
+    Return the number of calls that were updated.
 
     A call that took effect is never made again, and later deliveries of its message receive
     ``outcome``. A call that had no effect is made again on the next delivery. ``reason`` is stored

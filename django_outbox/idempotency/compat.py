@@ -1,7 +1,8 @@
-"""Every use of a private API of Django, Django REST framework and django-ninja by ``@idempotent_request``.
+"""Wrappers for the private framework APIs that ``@idempotent_request`` uses.
 
-Each use has a canary in tests/integration/consumers/test_http_compat.py, which fails when a new release changes
-what this module relies on.
+The APIs belong to Django, Django REST framework and django-ninja. Each use has a test in
+tests/integration/consumers/test_http_compat.py, which fails when a new release changes what this
+module relies on.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from django.http import HttpRequest, UnreadablePostError
 
 
 def django_request(candidate: object) -> HttpRequest | None:
-    """Return the ``HttpRequest`` that the object is or that it wraps (REST framework), or else None."""
+    """Return the object if it is an ``HttpRequest``, or unwrap a REST framework request.
+
+    Return None for any other object.
+    """
     request = (
         candidate if isinstance(candidate, HttpRequest) else getattr(candidate, "_request", None)
     )
@@ -47,8 +51,9 @@ def has_read_started(request: HttpRequest) -> bool:
 def seekable_stream(request: Any) -> IO[bytes]:
     """Return the unread part of the body as a seekable file. The caller must restore its position.
 
-    Django can only read a body ahead of the view into memory, and within ``DATA_UPLOAD_MAX_MEMORY_SIZE``. Under
-    ASGI the stream is a temporary file already. Under WSGI it is replaced by one, and stays marked as unread.
+    ``request.body`` is not suitable, because it loads the body into memory and is limited by
+    ``DATA_UPLOAD_MAX_MEMORY_SIZE``. Under ASGI, the request's stream is already a temporary file.
+    Under WSGI, the stream is replaced by a temporary file, and Django still treats it as unread.
     """
     __traceback_hide__ = True
     stream: IO[bytes] = request._stream
@@ -84,9 +89,10 @@ def finalize(request: Any, response: Any) -> Any:
 
 
 def skip_finalizing(request: Any, finished: Any) -> None:
-    """Keep ``dispatch()`` of the REST framework view from passing this response to ``finalize_response()``.
+    """Stop the REST framework view from calling ``finalize_response()`` on this response.
 
-    An overridden method would otherwise run twice, or get a replayed response, which has no ``data``.
+    Otherwise, an overridden ``finalize_response()`` would run twice, or would receive a replayed
+    response, which has no ``data`` attribute.
     """
     view = request.parser_context["view"]
     finalize_response = view.finalize_response

@@ -76,12 +76,12 @@ _REMEDY = (
 
 
 class _LeaseLost(Exception):
-    """Another request has taken over the key, so this request's changes are rolled back."""
+    """Another request has taken over the idempotency key, so this request is rolled back."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The exclusive right to handle a request, until another request takes it over."""
+    """The exclusive right to handle an HTTP request, until a retry of the request takes over."""
 
     alias: str
     key_digest: str
@@ -113,7 +113,10 @@ class Reservation:
             raise _LeaseLost
 
     def release(self) -> None:
-        """Release the key, so that the request can be retried. If this fails, the lease expires."""
+        """Release the idempotency key, so that the request can be retried.
+
+        If releasing fails, the key becomes available when its lease expires.
+        """
         with suppress(DatabaseError):
             self._reserved_row().delete()
 
@@ -125,10 +128,10 @@ class Reservation:
 def reserve(
     alias: str, identity: RequestIdentity, method: str, *, lease: timedelta, expires: timedelta
 ) -> Reservation | HttpResponse:
-    """Reserve the key in a separate transaction, or return the response to send instead.
+    """Reserve the idempotency key in a separate transaction.
 
-    A response is returned if the key is already in use. Raise ``InTransaction`` if a transaction is
-    already open.
+    If the key is already in use, return the response to send instead of running the view. Raise
+    ``InTransaction`` if a transaction is already open.
     """
     if connections[alias].vendor == "mongodb":
         raise ImproperlyConfiguredOutbox(
@@ -160,7 +163,10 @@ def reserve(
 def _take_over(
     rows: QuerySet[StoredResponse], identity: RequestIdentity, fresh: dict[str, Any]
 ) -> HttpResponse | None:
-    """Return the response for a key that is in use. If its row has expired, reserve it again."""
+    """Return the stored response or an error response for an idempotency key that is in use.
+
+    If the stored response or the lease has expired, reserve the key again and return None.
+    """
     is_answered = Q(status_code__isnull=False, expires_at__gt=DatabaseNow())
     is_live = Q(status_code=None, lease_expires_at__gt=DatabaseNow())
     with own_transaction(rows.db, _REMEDY):
@@ -322,7 +328,11 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
 
 
 def _for_tenant(policy: IdempotencyPolicy) -> IdempotencyPolicy:
-    """Return the policy with the active tenant's database, so that response and effect commit together."""
+    """Return the policy with the active tenant's database in place of the default database.
+
+    The stored response then commits together with the view's changes. The policy is unchanged if no
+    tenant is active or if it names another database.
+    """
     if policy.using != DEFAULT_DB_ALIAS or current_tenant() is None:
         return policy
     return replace(policy, using=alias_for(StoredResponse))
@@ -411,7 +421,10 @@ def _answer_once(
 
 
 def _reserved_in(request: HttpRequest) -> set[str]:
-    """Return the databases in which a decorator that is running has reserved this request's key."""
+    """Return the aliases of the databases in which this request's idempotency key is reserved.
+
+    Only reservations by ``@idempotent_request`` decorators that are still running are included.
+    """
     aliases: set[str] = vars(compat.django_request(request)).setdefault(
         "_outbox_reserved_in", set()
     )

@@ -1,8 +1,8 @@
-"""What identifies an idempotent HTTP request: its key, its scope and its content.
+"""Identify an HTTP request by its idempotency key, its client (the scope) and its content.
 
-The client chooses the key (draft-ietf-httpapi-idempotency-key-header). It is an RFC 9651 string in quotes, or bare,
-as Stripe's clients send it. Only digests leave this module. The stored rows do not contain the key, and without
-that random key a request's body cannot be guessed from them.
+The client chooses the key (draft-ietf-httpapi-idempotency-key-header). The key is either a quoted
+RFC 9651 string, or unquoted, as Stripe's clients send it. Only digests are stored, not the key. If
+the key is random, a request's body cannot be guessed from the stored digests.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def _packed(parts: list[str]) -> bytes:
 
 
 def _content(request: Any, plain: HttpRequest) -> Iterator[bytes]:
-    """Yield the bytes that stand for the body in the fingerprint, without consuming the body."""
+    """Yield the bytes that represent the body in the request's digest, without consuming it."""
     __traceback_hide__ = True
     body = compat.cached_body(plain)
     is_consumed = body is None and compat.has_read_started(plain)
@@ -119,7 +119,9 @@ def _content(request: Any, plain: HttpRequest) -> Iterator[bytes]:
 
 
 def _multipart(request: HttpRequest, stream: Any) -> Iterator[bytes]:
-    """Yield the fields and files of a multipart form, ignoring its boundary, which a retry changes.
+    """Yield the fields and files of a multipart form, without the boundary between its parts.
+
+    The boundary is left out because a client may choose a new one for each retry.
 
     The form is parsed separately, so that the view's own parsers and upload handlers run once and
     receive the whole body.
@@ -144,7 +146,7 @@ def _multipart(request: HttpRequest, stream: Any) -> Iterator[bytes]:
 
 
 def _parsed(data: object, files: Mapping[str, Any]) -> Iterator[bytes]:
-    """Yield the fields and files of a parsed body. Each file keeps its position."""
+    """Yield the fields and files of a parsed body, preserving each file's read position."""
     __traceback_hide__ = True
     if isinstance(data, MultiValueDict):
         fields = [

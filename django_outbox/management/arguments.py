@@ -228,7 +228,7 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
 
 
 def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> Selection:
-    """Return the selection for the options of ``add_shared_filters()``.
+    """Return the ``Selection`` described by the options that ``add_shared_filters()`` adds.
 
     An age such as ``2h`` is subtracted from ``now()``.
     """

@@ -1,4 +1,4 @@
-"""The base of commands that print text from outside, such as topics, ids and reasons."""
+"""The base class of commands that print untrusted text, such as topics, ids and reasons."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from django_outbox.text import printable
 
 
 class Verbatim(str):
-    """Text that is written as it is, because its line breaks and escape sequences are our own."""
+    """Text that is not escaped, because this package produced its control characters."""
 
     __slots__ = ()
 
 
 def lines(texts: Iterable[str]) -> Verbatim:
-    """Return the texts on one line each, for a single ``write()``."""
+    """Join the texts, one per line, so that a single ``write()`` can print them."""
     return Verbatim("\n".join(map(printable, texts)))
 
 
@@ -51,7 +51,7 @@ class OutboxCommand(BaseCommand):
         super().__setattr__(name, value)
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command, and escape the error that ends it."""
+        """Run the command, and escape control characters in a ``CommandError`` that it raises."""
         try:
             return super().execute(*args, **options)
         except CommandError as error:

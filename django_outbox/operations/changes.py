@@ -205,7 +205,7 @@ class Action:
         """Return the condition for the messages of this selection that the action changes.
 
         If the action would run Celery tasks again, task messages are included only if the selection
-        names them by message id, correlation id or topic.
+        filters by message id, correlation id or topic.
         """
         names_calls = (
             selection.message_ids

@@ -183,7 +183,7 @@ def _masked(message: Message) -> str:
 
 
 def content(letter: DeadLetter, show: Callable[[Message], str] = _masked) -> str:
-    """Return the dead letter's event formatted by ``show``, or why it cannot be shown."""
+    """Return the dead letter's event formatted by ``show``, or the reason it cannot be shown."""
     __traceback_hide__ = True
     try:
         message = read(letter)

@@ -1,7 +1,10 @@
-"""Find a person's messages by their index tags, and notice tags that the event type no longer produces.
+"""Find a person's messages by their blind index tags, and detect tags that are out of date.
 
-A stored tag does not say which normalisers made it, but the row's event type does. A search therefore compares
-each tag only with the messages of the event types whose normalisers produced it.
+A tag is a keyed hash of the payload field that the event type names in ``index_by``. Before the
+value is hashed, functions called normalisers bring it into a standard form, such as lowercase.
+
+A stored tag does not record which normalisers were used, but the message's event type does. A
+search therefore compares each tag only with messages whose event type uses the same normalisers.
 """
 
 from __future__ import annotations
@@ -35,7 +38,11 @@ _SCANNED = 10_000
 
 
 def tags_to_search(text: str, using: str) -> list[str]:
-    """Return the tags of the messages about this value, for ``Selection.index_tags``."""
+    """Return the blind index tags to search for to find the messages about the value ``text``.
+
+    The result is meant for ``Selection.index_tags``. A tag that applies to only some event types
+    has a suffix that identifies them.
+    """
     __traceback_hide__ = True
     keys = verify_for_searching(keyring(INDEX), using)
     groups = _by_normalisers()
@@ -56,12 +63,12 @@ def tags_to_search(text: str, using: str) -> list[str]:
 
 
 def stored_tags(tags: Sequence[str]) -> list[str]:
-    """Return the tags of a search as the column stores them."""
+    """Return the result of ``tags_to_search()`` without suffixes, as ``index_tag`` stores tags."""
     return [tag.partition(_SCOPE)[0] for tag in tags]
 
 
 def has_one_of(tags: Sequence[str]) -> Q:
-    """Return the condition for the messages that the tags of a search find."""
+    """Return the condition for the messages that match any tag from ``tags_to_search()``."""
     condition = Q(index_tag__in=stored_tags(tags))
     if not any(_SCOPE in tag for tag in tags):
         return condition
@@ -74,9 +81,10 @@ def has_one_of(tags: Sequence[str]) -> Q:
 
 
 def has_stale_tag(topic: str, version: int, payload: Any, tag: str) -> bool:
-    """Return whether a search misses this message because ``index_by`` or the normalisers have changed.
+    """Return whether a message's blind index tag differs from the tag that it would get now.
 
-    Returns False if that cannot be told, because the event type or a key is missing.
+    This happens if the event type's ``index_by`` or ``index_normalisers`` has changed. A search
+    then misses the message. Return False if the event type or an encryption key is missing.
     """
     __traceback_hide__ = True
     event_type = find_event_type(topic, version)
@@ -92,7 +100,7 @@ def has_stale_tag(topic: str, version: int, payload: Any, tag: str) -> bool:
 
 
 def event_types_with_stale_tags(using: str) -> Iterator[EventType]:
-    """Yield the event types that have a stale tag in a sample of their oldest messages."""
+    """Yield the event types for which a sampled message has an outdated blind index tag."""
     __traceback_hide__ = True
     indexed = [each for each in all_event_types() if each.index_by]
     if not indexed:
@@ -114,7 +122,7 @@ def event_types_with_stale_tags(using: str) -> Iterator[EventType]:
 
 
 def _by_normalisers() -> dict[str, list[EventType]]:
-    """Group the indexed event types by an id of their normalisers."""
+    """Group the event types that define ``index_by`` by a hash of their ``index_normalisers``."""
     groups: dict[str, list[EventType]] = defaultdict(list)
     for each in all_event_types():
         if each.index_by:
@@ -155,7 +163,10 @@ def _is_stored_with_letters(
 
 
 def _stored_text(event_type: EventType, payload: Any) -> str:
-    """Return the indexed value of a stored payload. Raises ``EncryptionError`` if it cannot be decrypted."""
+    """Return the text of the ``index_by`` field in a stored payload.
+
+    Raise ``EncryptionError`` if the field cannot be decrypted.
+    """
     __traceback_hide__ = True
     payload = deepcopy(payload)
     for member in sealed_members(payload):

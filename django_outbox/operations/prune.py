@@ -140,9 +140,10 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
 
 
 def _in_each_database(work: Callable[[str], None]) -> None:
-    """Call ``work`` once for each set of tables: the active tenant's, or else those of all tenants.
+    """Call ``work`` with the alias of each database that needs pruning.
 
-    If a tenant's database fails, the other tenants are pruned before the error is raised.
+    If tenants are configured and none is active, this covers the databases of all tenants. If one
+    tenant's database fails, the other tenants are pruned before the error is raised.
     """
     hook = configured()
     if hook is None or hook.current() is not None:
@@ -170,7 +171,10 @@ def _in_each_database(work: Callable[[str], None]) -> None:
 
 
 def _is_migrated_to(alias: str) -> bool:
-    """Return False if the tables are meant to exist only for tenants, and no tenant is active."""
+    """Return whether the inbox table exists in this database or is meant to exist there.
+
+    The table is meant to exist if the database routers allow migrating it to ``alias``.
+    """
     return router.allow_migrate_model(alias, ProcessedMessage) or has_table(ProcessedMessage, alias)
 
 

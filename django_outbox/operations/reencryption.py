@@ -4,8 +4,8 @@ All stored messages and task results are counted, but only pending and dead mess
 re-encrypted. A published or discarded message keeps its old key until it is pruned. A message that
 a relay has leased is skipped until the next pass.
 
-Encrypted fields are found by scanning the payload, and each one is decrypted with the context in
-which it was encrypted. This works even if the message's event type has been removed.
+Encrypted fields are found by scanning the payload, not by reading its schema. Re-encryption
+therefore works even if the message's event type has been removed.
 """
 
 from __future__ import annotations
@@ -117,7 +117,11 @@ class PayloadSource:
         return Census(dict(kids), dict(index_kids), keyless)
 
     def remaining(self, task: Task) -> int:
-        """Count the unsent messages that do not use the primary key, and those with a stale tag."""
+        """Count the messages that the re-encryption run still has to update.
+
+        These are pending and dead messages that do not use the keyring's primary key. If
+        ``task.index`` is set, messages with an outdated blind index tag are counted too.
+        """
         return sum(not _is_current(row, task) for row in _rows(task.using, _candidates(task)))
 
     def step(self, task: Task, after: Any) -> Step:
@@ -186,7 +190,10 @@ def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
 
 
 def _new_tag(message: OutboxMessage, task: Task) -> str:
-    """Return the index tag computed with the primary index key. The payload must be decrypted."""
+    """Return the message's blind index tag, computed with the index keyring's primary key.
+
+    ``message.payload`` must already be decrypted.
+    """
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and event_type.index_by:
         return tag_of(event_type, message.payload, task.using)
@@ -237,7 +244,11 @@ def _may_be_sealed(column: str) -> Q:
 
 
 def _candidates(task: Task) -> Q:
-    """Return the condition for the rows that a task inspects. A search finds published messages too."""
+    """Return the condition for the messages that a re-encryption run inspects.
+
+    These are the pending and dead messages. If ``task.index`` is set, every message with a blind
+    index tag is included too, because searches also find published messages.
+    """
     return _PENDING_OR_DEAD | ~Q(index_tag="") if task.index else _PENDING_OR_DEAD
 
 

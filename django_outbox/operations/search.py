@@ -210,8 +210,8 @@ def rows_of_time(
 ) -> tuple[int, int | None]:
     """Return the approximate id range of the messages that were enqueued in this period.
 
-    The range is used to narrow a search that timed out. Ids increase with the creation time, except
-    for deviations as long as the duration of a bulk insert.
+    The range is used to narrow a search that timed out. It is approximate because the order of ids
+    can differ from the order of creation times by up to the duration of a bulk insert.
     """
     low = 0 if since is None else _row_at(alias, as_utc(since - _AROUND))
     if until is None:

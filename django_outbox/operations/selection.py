@@ -165,8 +165,9 @@ class Selection:
         )
 
     def parts(self) -> Iterator[tuple[str, str, str]]:
-        """Yield the name, label and value of each active filter, without the searched personal
-        value.
+        """Yield the name, label and value of each active filter, for display.
+
+        For a search by a personal value, a placeholder is yielded instead of that value.
         """
         if self.state is not None:
             yield "state", _("state"), str(self.state.label)

@@ -77,7 +77,7 @@ _MEANINGS: dict[MessageState, Promise] = {
 
 
 def with_state(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-    """Annotate messages for ``state_of()`` with ``clock`` and ``is_blocked``."""
+    """Add the annotations ``clock`` and ``is_blocked``, which ``state_of()`` needs."""
     blocked = Case(When(IsBlocked(), then=True), default=False, output_field=BooleanField())
     return messages.annotate(clock=DatabaseNow(), is_blocked=blocked)
 

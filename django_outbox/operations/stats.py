@@ -356,7 +356,7 @@ class Stats:
     def with_dead_letters(self) -> Stats:
         """Return a copy of these statistics that includes the dead-letter counts from the broker.
 
-        If the broker is unreachable, the call takes two seconds.
+        If the broker is unreachable, this method takes two seconds.
         """
         return replace(self, dead_letters=count_dead_letters())
 
@@ -465,7 +465,7 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
 
 
 def _open_calls(now: datetime) -> OpenCalls:
-    """Count the unresolved calls in every database that this project's consumers use."""
+    """Count the external calls with an unknown outcome in all of the consumers' databases."""
     number, oldest = 0, None
     for calls in unresolved_calls():
         _now, its_number, updated_at = database_for(calls.db).scalars(

@@ -60,7 +60,9 @@ class Command(BaseCommand):
         self.stdout.write(f"No breaking change against {path}.")
 
     def compare(self, current: Snapshot, path: Path) -> None:
-        """Compare this project's copies of another service's event types with its snapshot."""
+        """Compare this project's copies of another service's event types with that service's
+        snapshot.
+        """
         published = _read(path)
         shared = sorted(current.keys() & published.keys())
         if not shared:

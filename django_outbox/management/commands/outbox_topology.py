@@ -30,7 +30,7 @@ _NO_EVENT_TYPES = (
 
 
 class Command(OutboxCommand):
-    """Creates missing items in the broker, and fails if an existing item differs from the settings."""
+    """Creates missing exchanges, queues and topics. Fails if one differs from the settings."""
 
     help = (
         "Creates the exchanges, queues and bindings in OUTBOX['TOPOLOGY'], and the topics of"
