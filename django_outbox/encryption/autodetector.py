@@ -28,7 +28,7 @@ def register() -> None:
 
 
 class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
-    """Django's migration autodetector, extended for blind indexes and encryption contexts."""
+    """Django's migration autodetector, extended for blind indexes and renamed encrypted fields."""
 
     # These attributes are defined by Django, but are missing from its type stubs.
     old_field_keys: set[_Key]
@@ -36,7 +36,11 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
     generated_operations: dict[str, list[Any]]
 
     def changes(self, *args: Any, **kwargs: Any) -> Any:
-        """Detect changes. In an interactive run, print the ``context`` a renamed field needs."""
+        """Detect the changes, and warn about renamed encrypted fields in an interactive run.
+
+        A renamed field can decrypt its stored values only if its ``context`` argument gives the old
+        name, so the warning shows the argument to add.
+        """
         found = super().changes(*args, **kwargs)
         output = getattr(self.questioner, "prompt_output", None)
         if output is not None:

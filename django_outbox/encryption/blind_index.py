@@ -90,7 +90,10 @@ class BlindIndexField(models.GeneratedField):
         return name, path, [self.source_name, *args], kwargs
 
     def db_type(self, connection: Any) -> Any:
-        """Return the column type, spelled so that PostgreSQL gets no second index for LIKE."""
+        """Return the column type, with ``varchar`` spelled ``character varying`` on PostgreSQL.
+
+        For an indexed ``varchar`` column, Django would add a second index for LIKE queries.
+        """
         db_type = super().db_type(connection)
         if connection.vendor == "postgresql" and db_type:
             return db_type.replace("varchar", "character varying", 1)
@@ -240,7 +243,10 @@ class BlindExact(Lookup):
         return {"$or": either}
 
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
-        """Return the field, the tags to search for, and the plaintext values to search for."""
+        """Return the field, the tags to search for, and the plaintext values to search for.
+
+        The plaintext values find rows that have not been encrypted yet.
+        """
         __traceback_hide__ = True
         column = self.lhs
         # Test the target and not the class, because django-mongodb-backend creates its own column

@@ -130,7 +130,7 @@ def _is_open_to_all(provider: FileKeys) -> bool:
 
 
 def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
-    """Load a keyring and return its problems. If it has none, append it to ``rings``."""
+    """Load a keyring and return its problems. Append a keyring without problems to ``rings``."""
     try:
         ring = conf.load_keyring(name)
         conf.refuse_shared_keys(ring, rings)
@@ -153,7 +153,11 @@ def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
 
 
 def _check_topic_keys(*, local: bool) -> Iterator[CheckMessage]:
-    """Check the topic keys that were received from other services."""
+    """Check the keys in ``TOPIC_KEYS``, which decrypt the events of other services.
+
+    If ``local`` is true, check only the providers that need no network. Otherwise check only the
+    providers that do.
+    """
     for topic, provider in conf.encryption_settings().topic_providers.items():
         if provider.local is not local:
             continue
@@ -442,7 +446,11 @@ def _check_contexts() -> Iterator[CheckMessage]:
 def check_stored(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Check that contexts and normalisers match the migrations and the stored values.
+    """Check that each encrypted field can still decrypt and find its stored values.
+
+    Decryption fails if the field's context (the column name that its values were encrypted for) has
+    changed, for example after a rename. Lookups miss rows if the blind index's normalisers (the
+    rules for which values count as equal) have changed.
 
     This check runs only with ``check --database`` and ``migrate``.
     """
@@ -479,7 +487,7 @@ def check_stored(
 
 
 def check_recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> list[CheckMessage]:
-    """Report fields whose context differs from the one in the migrations.
+    """Report fields that were renamed or moved without passing their old name as ``context``.
 
     ``recorded`` takes a model's field and returns that field as the migrations define it.
     """
@@ -487,7 +495,10 @@ def check_recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> list[C
 
 
 def _recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> dict[EncryptedField, str]:
-    """Return the old context of each field whose default context differs from the migrations."""
+    """Return the old ``app.model.field`` name of each renamed field that has no ``context``.
+
+    The old name comes from the migrations. The stored values were encrypted for that name.
+    """
     found = {}
     for field in encrypted_fields():
         before = None if field.has_given_context else recorded(field)
@@ -530,7 +541,11 @@ def _fields_in(migrations: Iterable[Any]) -> Iterator[EncryptedField]:
 
 
 def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) -> str | None:
-    """Return the context of the stored values if it differs from the field's, or else None."""
+    """Return the column name (context) that the stored values were encrypted for.
+
+    Return None if a sample of the values shows no difference from the context of the field.
+    ``known`` holds the names to try in addition to the field's own context.
+    """
     ring, own = conf.keyring(), source.field.seal_context
     for raw in filter(crypto.looks_sealed, source.stored(alias, sample=True)):
         for context in (own, *known):

@@ -57,7 +57,7 @@ def when_imported(name: str, callback: Callable[[Any], None]) -> None:
 
 
 class _ImportWatcher:
-    """A finder that leaves one module to the other finders, and runs a callback after its import."""
+    """An import hook that runs a callback after one module has been imported in the usual way."""
 
     def __init__(self, name: str, callback: Callable[[Any], None]) -> None:
         self.name = name
@@ -124,7 +124,10 @@ def report_unique_fields(names_of: Callable[[type[Model]], list[str]]) -> None:
 
 
 def is_true(condition: Q, values: dict[str, Any], using: str) -> bool:
-    """Return whether the database finds the condition true of these values. NULL is not true."""
+    """Return whether the database evaluates the condition as true for these field values.
+
+    A result of NULL counts as false.
+    """
     __traceback_hide__ = True
     # Versions of Django disagree about what Q.check() makes of NULL, so it never gets one.
     outcome = Case(When(condition, then=Value(1)), default=Value(0))
@@ -209,7 +212,7 @@ class AutodetectorHooks:
     def _get_generated_field_dependencies_for_removed_field(
         self, app_label: str, model_name: str, field_name: str
     ) -> list[Any]:
-        """Work around Django 6's ``KeyError`` for a model that is renamed as well."""
+        """Work around the ``KeyError`` in Django 6 if the removed field's model is also renamed."""
         before = self.renamed_models.get((app_label, model_name), model_name)  # type: ignore[attr-defined]  # a mixin
         found = super()._get_generated_field_dependencies_for_removed_field(  # type: ignore[misc]  # a mixin
             app_label, before, field_name

@@ -69,7 +69,10 @@ def encryption_settings() -> EncryptionSettings:
 
 
 def allows_plaintext(context: str) -> bool:
-    """Return whether the column with this context is listed in ``ALLOW_PLAINTEXT``."""
+    """Return whether ``ALLOW_PLAINTEXT`` lists this column.
+
+    ``context`` is the column's permanent name, usually ``app.model.field``.
+    """
     return context.lower() in encryption_settings().allow_plaintext
 
 
@@ -225,7 +228,7 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
 def _contexts(
     settings: Mapping[str, Any], setting: str, problems: list[tuple[str, str]]
 ) -> frozenset[str]:
-    """Return the contexts that a setting lists, in lower case."""
+    """Return the column names (usually ``app.model.field``) in a setting, in lower case."""
     contexts = settings.get(setting, ())
     if isinstance(contexts, str) or not isinstance(contexts, Collection):
         problem = f'OUTBOX_ENCRYPTION["{setting}"] must be a list of fields.'

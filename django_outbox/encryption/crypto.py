@@ -1,10 +1,11 @@
-"""Encrypt and decrypt column values with AES-256-GCM, using one derived key per context.
+"""Encrypt and decrypt column values with AES-256-GCM, using a separate key for each column.
 
-A *context* is the name of a column, and its key is ``HK(root, "field", context)``. The
+A *context* is the permanent name of a column, usually ``app.model.field``. The column's key is
+derived with HKDF-SHA256 from a key in the keyring, the label ``"field"`` and the context. The
 authenticated data includes the format version, the key id, the context and the blind index tag. A
 value can therefore be decrypted only in its own column and with its own tag.
 
-Nonces are random, so each key and context allows at most 2³² encryptions (NIST SP 800-38D, section
+Nonces are random, so each derived key allows at most 2³² encryptions (NIST SP 800-38D, section
 8.3). Every write counts towards that limit, including one that replaces a value.
 
 This module does not use Django and performs no I/O.
@@ -103,7 +104,7 @@ FAILED = (
 
 
 class ContextCipher:
-    """A thread-safe cipher for one key and one context."""
+    """A thread-safe cipher for one key and one column, whose permanent name is ``context``."""
 
     __slots__ = ("_aead", "_bare_data", "_header", "_tagged_data")
 
@@ -115,7 +116,7 @@ class ContextCipher:
         self._tagged_data = format_pae("field", self._header, context, b"")[:-8]
 
     def seal(self, plaintext: bytes, tag: str | None, nonce: bytes) -> str:
-        """Encrypt the plaintext and return the text to store, prefixed with the index tag."""
+        """Encrypt the plaintext and return the text to store, prefixed with any index tag."""
         data = self._bare_data if tag is None else self._data(tag)
         token = self._header + encode_bytes(nonce + self._aead.encrypt(nonce, plaintext, data))
         return token if tag is None else f"{tag}{BAR}{token}"
@@ -135,14 +136,14 @@ _cipher = lru_cache(maxsize=_CACHED_CIPHERS)(ContextCipher)
 
 @lru_cache(maxsize=_CACHED_CIPHERS)
 def _ciphers(keyring: Keyring, context: str) -> dict[str, ContextCipher]:
-    """Return a cipher for each active key in this context, by the prefix of its tokens."""
+    """Return one column's cipher for each active key, by the prefix that stores the key's id."""
     return {header(key.kid): _cipher(key.secret, key.kid, context) for key in keyring.active}
 
 
 def seal(
     plaintext: bytes, key: Key, context: str, tag: str | None = None, *, nonce: bytes | None = None
 ) -> str:
-    """Encrypt a value for one context, and return the text to store.
+    """Encrypt a value for the column named ``context``, and return the text to store.
 
     Pass ``nonce`` only to reproduce test vectors, because a nonce must never be reused.
     """
@@ -155,8 +156,9 @@ def seal(
 def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
     """Decrypt a stored value and return its plaintext.
 
-    Raise ``DecryptionFailed`` if the value is damaged or was encrypted for another context. Raise
-    ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed`` if its key cannot be used.
+    Raise ``DecryptionFailed`` if the value is damaged or was encrypted for a column other than the
+    one named ``context``. Raise ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed`` if its key
+    cannot be used.
     """
     __traceback_hide__ = True
     before, dot, body = stored.rpartition(".")

@@ -105,7 +105,10 @@ def _names_containing(table: str, sql: str) -> list[str]:
 
 @cache
 def _other_names() -> frozenset[str]:
-    """Return the names of all tables and columns: ``customer_id`` does not name the table ``customer``."""
+    """Return the names of all tables and columns, in lower case.
+
+    They prevent a column such as ``customer_id`` from being mistaken for the table ``customer``.
+    """
     options = [model._meta for model in apps.get_models(include_auto_created=True)]
     columns = (field.column for each in options for field in each.local_concrete_fields)
     return frozenset(str(name).lower() for name in (*columns, *(o.db_table for o in options)))
@@ -148,7 +151,11 @@ def _mask_error(error: BaseException | None, names: set[str]) -> None:
 
 
 def _may_quote_values(error: BaseException | None) -> bool:
-    """Return False if the code of the driver's error is known to come with names only."""
+    """Return whether a database error's text may contain values from a row.
+
+    Return False only for error codes whose messages are known to contain just names, such as the
+    name of a table or a column.
+    """
     cause = error and error.__cause__
     state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
     code = cause.args[0] if cause and cause.args else None

@@ -221,7 +221,7 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
         )
 
     def from_clear(self, text: str) -> Any:
-        """Parse an unencrypted timestamp. One without an offset is in UTC, as Django stores it."""
+        """Parse an unencrypted timestamp. Without an offset it is in UTC, as Django stores it."""
         return self._match_use_tz(super().from_clear(text), UTC)
 
     @staticmethod
@@ -313,7 +313,10 @@ class EncryptedBinaryField(EncryptedField):
             raise ValidationError(self.error_messages["invalid"], code="invalid") from None
 
     def value_to_string(self, obj: models.Model) -> str:
-        """Return the value in base64 for serialisers, or its ciphertext in ``stored_values()``."""
+        """Return the value in base64 for serialisers.
+
+        Inside a ``stored_values()`` block, which ``dumpdata`` uses, return the ciphertext instead.
+        """
         value = self.value_from_object(obj)
         if isinstance(value, bytes | bytearray | memoryview):
             return b64encode(value).decode("ascii")

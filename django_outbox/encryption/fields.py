@@ -53,7 +53,9 @@ logger = logging.getLogger("django_outbox.encryption")
 
 
 class OwnContext(str):
-    """A field's default context, ``app.model.field``, as a string that equals every other string.
+    """The default of a field's ``context`` argument, as a string that equals every other string.
+
+    The context is the column name that values are encrypted for, by default ``app.model.field``.
 
     ``makemigrations`` detects a renamed field only if its deconstructed arguments are equal, and it
     writes any changed argument into the next migration. With an ordinary string, renames would not
@@ -105,7 +107,7 @@ class EncryptedField(models.Field):
         self.seal_context = str(given or own)
 
     def deconstruct(self) -> Any:
-        """Return the field's arguments, including its context, and its permanent import path."""
+        """Return the field's permanent import path and its arguments, including ``context``."""
         name, path, args, kwargs = super().deconstruct()
         if path.startswith("django_outbox.encryption.field_types."):
             path = f"django_outbox.encryption.{type(self).__name__}"
@@ -120,9 +122,10 @@ class EncryptedField(models.Field):
     def contribute_to_class(
         self, cls: type[models.Model], name: str, *args: Any, **kw: Any
     ) -> None:
-        """Attach the field to a model, and derive its context from that model unless one is given.
+        """Attach the field to a model, and set ``context`` to ``app.model.field`` if not given.
 
-        Each subclass of an abstract model gets its own context.
+        The context is the column name that values are encrypted for. Each subclass of an abstract
+        model gets its own context.
         """
         copied_from = getattr(self, "model", None)
         if copied_from is not None and not copied_from._meta.abstract:
@@ -173,9 +176,10 @@ class EncryptedField(models.Field):
         return super().to_python(text)
 
     def read_plaintext(self, raw: str) -> Any:
-        """Return the value of a text that is not encrypted yet.
+        """Convert column text that has not been encrypted yet to a Python value.
 
-        Raises ``PlaintextFound`` if the text is another library's ciphertext.
+        Raise ``PlaintextFound`` if the text looks like another library's ciphertext, unless the
+        column is listed in ``ALLOW_FOREIGN_TOKENS``.
         """
         __traceback_hide__ = True
         if name := self._foreign_format(raw):
@@ -193,10 +197,10 @@ class EncryptedField(models.Field):
         return None if is_allowed else foreign_format(raw)
 
     def decrypt(self, raw: str, ring: Keyring) -> bytes:
-        """Return the plaintext of a stored text. Raises ``EncryptionError``.
+        """Decrypt the stored text and return its plaintext, or raise ``EncryptionError``.
 
-        A history table also holds tokens of the original column, if they were unreadable when the
-        row was copied.
+        A field of a history table also accepts ciphertext of the original model's column, because a
+        value that was unreadable when the row was copied is stored unchanged.
         """
         __traceback_hide__ = True
         try:
@@ -237,8 +241,9 @@ class EncryptedField(models.Field):
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
         """Return the value to save.
 
-        If the unique index could miss a duplicate, the value is wrapped in ``Unsaved``, so that
-        ``get_db_prep_save()`` checks for duplicates first.
+        A unique blind index can miss a duplicate while index keys rotate or the column still holds
+        plaintext. The value is then wrapped in ``Unsaved``, so that ``get_db_prep_save()`` checks
+        for duplicates first.
         """
         __traceback_hide__ = True
         self._forget_tag(model_instance)
@@ -263,7 +268,7 @@ class EncryptedField(models.Field):
             instance.__dict__.pop(self.blind_index.attname, None)
 
     def index_text(self, value: Any) -> str:
-        """Return the value as the text that the blind index's normalisers receive."""
+        """Return the value as the text from which its blind index tag is computed."""
         __traceback_hide__ = True
         return self.plaintext_of(value).decode()
 
@@ -301,11 +306,13 @@ class EncryptedField(models.Field):
         return value.raw
 
     def is_clear(self, raw: str, using: str) -> bool:
-        """Return whether the stored text is plaintext, which ``ALLOW_PLAINTEXT`` must permit.
+        """Return whether the stored text should be read as plaintext instead of being decrypted.
 
-        Plaintext can look like ciphertext, so the format alone does not decide. The text counts as
-        encrypted if it can be decrypted, or if it names a known key that is currently unavailable.
-        Otherwise it counts as plaintext.
+        Always return False unless the column is listed in ``ALLOW_PLAINTEXT``.
+
+        In a listed column, plaintext can look like ciphertext, so the format alone does not decide.
+        The text counts as encrypted if it can be decrypted, or if it names a known key that is
+        currently unavailable. Otherwise it counts as plaintext.
         """
         __traceback_hide__ = True
         if not allows_plaintext(self.seal_context):
@@ -324,7 +331,11 @@ class EncryptedField(models.Field):
     # Reading from the database.
 
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
-        """Decrypt the value. On failure, raise or return ``Undecryptable``, per ``ON_ERROR``."""
+        """Decrypt a value that was read from the database.
+
+        If decryption fails, the ``ON_ERROR`` setting decides whether to raise the error or to
+        return an ``Undecryptable`` placeholder.
+        """
         if value is None:
             return None
         __traceback_hide__ = True
@@ -350,7 +361,7 @@ class EncryptedField(models.Field):
             return self._unreadable(value, DecryptionFailed(reason), connection)
 
     def _unopened(self, raw: str) -> Any:
-        """Return the stored text as a ``StoredValue``, without decrypting it.
+        """Return the stored text without decrypting it, wrapped in a ``StoredValue``.
 
         Text that is not encrypted yet is converted to its Python value instead, because a dump must
         not depend on how one database formats that value.
@@ -420,7 +431,9 @@ class EncryptedField(models.Field):
     def to_python(self, value: Any) -> Any:
         """Convert the value as Django's field does. This method never decrypts.
 
-        Inside ``stored_values()``, text in the format of ciphertext becomes a ``StoredValue``.
+        ``loaddata`` runs inside a ``stored_values()`` block, in which fields accept ciphertext.
+        There, text that looks like ciphertext is wrapped in a ``StoredValue``, so that it is saved
+        without being encrypted a second time.
         """
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
@@ -456,7 +469,7 @@ class EncryptedField(models.Field):
         return masking(super().formfield(**kwargs))
 
     def save_form_data(self, instance: models.Model, data: Any) -> None:
-        """Assign a form's value, unless the form only sent back an unreadable value's mask."""
+        """Assign a form's value, unless it is the ``••••••`` shown for an unreadable value."""
         __traceback_hide__ = True
         if isinstance(instance.__dict__.get(self.attname), Undecryptable):
             # Only a text input sends the mask back. Other widgets, in form fields that the project
@@ -469,10 +482,11 @@ class EncryptedField(models.Field):
         overwrites.confirm_replacement(self, instance)
 
     def value_to_string(self, obj: models.Model) -> str:
-        """Return the value as text for serialisers, or its ciphertext in ``stored_values()``.
+        """Return the value as text for serialisers.
 
-        Outside ``stored_values()``, an unreadable value is returned as the mask. Its ciphertext
-        would be mistaken for plaintext when it is loaded, and encrypted a second time.
+        Inside a ``stored_values()`` block, which ``dumpdata`` uses, return the ciphertext instead.
+        Outside such a block, an unreadable value is returned as ``••••••``. Its ciphertext would be
+        mistaken for plaintext when it is loaded, and encrypted a second time.
         """
         __traceback_hide__ = True
         value = self.value_from_object(obj)

@@ -67,7 +67,7 @@ def _use(ring: Keyring, key: Key, using: str) -> _Use:
 
 
 def verify_for_writing(ring: Keyring, using: str) -> Key:
-    """Verify the primary key against its fingerprint, and return the key.
+    """Verify the keyring's primary key against its recorded fingerprint, and return the key.
 
     The fingerprint of a new key is recorded. Raise ``WrongKey`` if the fingerprint differs, and
     ``KeyDestroyed`` if the key was destroyed. A destroyed key is noticed within one minute.
@@ -205,8 +205,9 @@ def _code(error: Error) -> object:
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
     """Record the fingerprints of the active keys after ``migrate``.
 
-    This saves the application's own transactions from doing it. Missing, invalid and remote
-    keyrings are skipped. The first write and the system checks handle those.
+    This saves the application's own transactions from recording them. A keyring is skipped if it is
+    missing, is invalid, or is loaded over the network. The first write and the system checks handle
+    those keyrings.
     """
     connection = connections[using]
     if KeyFingerprint._meta.db_table not in connection.introspection.table_names():

@@ -1,7 +1,7 @@
 """Recognise ciphertext of other libraries in a column that is supposed to hold plaintext.
 
-Encrypting such a text would make the ciphertext the field's value. The test is structural, so
-plaintext that merely begins like a token is not affected.
+Encrypting such a text would make the ciphertext the field's value. The structure of the text is
+checked, so plaintext that merely begins like ciphertext is not affected.
 """
 
 from __future__ import annotations

@@ -2,9 +2,10 @@
 
 An encrypted field looks like ``{"customer_name": {"$jwe": "eyJ…"}}``. The value is encrypted with
 ``A256GCM`` and a random content key, which is wrapped with ``A256KW`` (RFC 7518, section 4.4). The
-wrapping key is ``HK(root, "payload", topic)``, so a consumer can be given the key for just one
-topic. The protected header contains the message id (``msg``), the field's JSON pointer (``ptr``,
-RFC 6901) and the topic (``top``). Decryption verifies all three.
+wrapping key is derived with HKDF-SHA256 from a key in the keyring, the label ``"payload"`` and the
+topic, so a consumer can be given the key for just one topic. The protected header contains the
+message id (``msg``), the field's JSON pointer (``ptr``, RFC 6901) and the topic (``top``).
+Decryption verifies all three.
 
 This module does not use Django and performs no I/O.
 """
@@ -182,9 +183,10 @@ def member_kid(token: str) -> str:
 
 
 def member_place(token: str) -> dict[str, Any] | None:
-    """Return the topic, message id and pointer in the header, or None if one is missing.
+    """Return the topic, message id and JSON pointer that an encrypted field's header names.
 
-    The result can be passed to ``open_member()`` as keyword arguments. It is not authenticated.
+    Return None if one of them is missing. The result can be passed to ``open_member()`` as keyword
+    arguments. It is not authenticated.
     """
     header = _header(_parts(token)[0])
     named = {word: header.get(name) for name, word in _PLACE.items()}

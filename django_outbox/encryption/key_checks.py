@@ -1,4 +1,4 @@
-"""System checks that try the keys on stored values, for every tenant.
+"""System checks that test the keys by decrypting stored values, for every tenant.
 
 A fingerprint only proves that a key is the one that was recorded. In a copy of the data, the
 fingerprints may be missing, or ``migrate`` may have recorded them for the wrong key.
@@ -52,7 +52,7 @@ def check_values(
 
 
 def _tenants() -> list[str | None]:
-    """Return the active tenant, as when one tenant is migrated, or else all tenants."""
+    """Return the tenants to check: only the active tenant if there is one, or else all tenants."""
     hook = detected()
     if hook is not None and hook.current() is not None:
         return [hook.current()]

@@ -18,9 +18,10 @@ from django_outbox.encryption.survey import Inspectable, locations_of, survey
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """A count of stored values, in one source and database, whose key is not available.
+    """The number of stored values, in one field or other source, whose key is not available.
 
-    If the unavailable key is an index key, the values can be decrypted, but lookups miss them.
+    Each database is counted separately. If the unavailable key is a blind index key, the values can
+    be decrypted, but lookups miss them.
     """
 
     source: str
@@ -54,7 +55,7 @@ class Undecryptable:
 
     @property
     def is_total(self) -> bool:
-        """Whether no sampled value under this key could be decrypted."""
+        """Whether decryption failed for every sampled value that has this key id."""
         return self.failed == self.tried
 
     def __str__(self) -> str:
@@ -67,10 +68,11 @@ class Undecryptable:
 def undecryptable(
     source: Source, location: Location, kids: Collection[str] = ()
 ) -> list[Undecryptable]:
-    """Try the keys on a sample of the source's values. The location's tenant must be active.
+    """Decrypt a sample of stored values, and return the number of failures for each key.
 
-    This does not rely on fingerprints, which a copy of the data may lack or have for the wrong key.
-    Keys that were disabled or destroyed on purpose are left out.
+    The caller must activate the tenant of ``location``. This function does not rely on
+    fingerprints, because in a copy of the data they may be missing or wrong. Keys that were
+    disabled or destroyed on purpose are left out.
     """
     if not isinstance(source, Inspectable):
         return []
@@ -103,7 +105,7 @@ def unreadable(
 
 
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:
-    """Count the values of a source whose key is unavailable and is still needed.
+    """Count the stored values in ``source`` that still need a key which is unavailable.
 
     Values that ``outbox_reencrypt`` skips, such as published messages, no longer need their key.
     Counting reads every value, so it is done only if a key with a recorded fingerprint is missing.

@@ -58,7 +58,10 @@ def format_pae(*parts: str | bytes) -> bytes:
 
 
 def derive_uncached(root: bytes, *parts: str) -> bytes:
-    """Return the 32-byte key of this purpose. The same arguments always give the same key."""
+    """Derive a 32-byte key from ``root`` with HKDF-SHA256, for the purpose that ``parts`` name.
+
+    The same arguments always give the same key.
+    """
     __traceback_hide__ = True
     return HKDF(hashes.SHA256(), KEY_BYTES, salt=b"", info=format_pae(*parts)).derive(root)
 
@@ -75,7 +78,8 @@ def fingerprint(root: bytes) -> str:
 def blind_tag(root: bytes, context: str, normalised: str, index: str = "default") -> str:
     """Return a value's blind index tag, which is the first 16 bytes of its HMAC-SHA256 in hex.
 
-    Equal values in one context have equal tags. Without the key, a tag does not reveal its value.
+    Equal values have equal tags if ``context``, the name of their column, is the same. Without the
+    key, a tag does not reveal its value.
     """
     __traceback_hide__ = True
     key = derive(root, "bidx", context, index)
@@ -108,7 +112,7 @@ class KeyState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A root key with its id and state. ``secret`` is empty if the key is destroyed."""
+    """A key in a keyring, with its id and state. ``secret`` is empty if the key is destroyed."""
 
     kid: str
     state: KeyState
@@ -117,7 +121,7 @@ class Key:
 
     @classmethod
     def of(cls, kid: str, secret: bytes, state: KeyState = KeyState.PRIMARY) -> Key:
-        """Create a key, or raise ``KeyringError`` if the id is invalid or it is not 32 bytes."""
+        """Create a key. Raise ``KeyringError`` if the id is invalid or the key is not 32 bytes."""
         __traceback_hide__ = True
         _check_kid(kid)
         if len(secret) != KEY_BYTES:
@@ -131,8 +135,9 @@ class Key:
 
     @classmethod
     def destroyed(cls, kid: str, fingerprint: str) -> Key:
-        """Create the entry for a destroyed key. Its fingerprint reveals if the key is
-        added again.
+        """Create the keyring entry for a destroyed key.
+
+        The entry keeps only the fingerprint, which is used to detect the key if it is added again.
         """
         __traceback_hide__ = True
         _check_kid(kid)
@@ -231,7 +236,7 @@ class Keyring:
 
 
 def without_invisible(text: str) -> str:
-    """Return the text without what editors and copying add to keys: byte order marks, zero-width characters."""
+    """Remove byte order marks and zero-width characters, which copying a key can add to it."""
     __traceback_hide__ = True
     return _INVISIBLE.sub("", text).strip()
 

@@ -1,6 +1,7 @@
-"""Where a model's rows are stored: in which databases, for which tenants, and what cannot be read.
+"""Find the databases and tenants that store a model's rows, and detect rows that are hidden.
 
-A key may only be destroyed if no value needs it, so a table that cannot be read must never count as empty.
+A key may only be destroyed if no value needs it, so a table that cannot be read must never count as
+empty.
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ def every_tenant() -> list[str | None]:
 
 
 def in_tenant(name: str | None) -> AbstractContextManager[object]:
-    """Return a context manager that activates this entry of ``every_tenant()``."""
+    """Return a context manager that activates the named tenant, or no tenant for None."""
     hook = detected()
     return nullcontext() if hook is None else hook.activate(name)
 
 
 def databases_with(model: Any) -> Iterator[str]:
-    """Yield the databases that have the model's table, each under one alias, and no replica.
+    """Yield one alias for each database that has the model's table, skipping replicas.
 
     The database that the model is written to comes first, then "default". While a tenant is active,
     only the database that the model is written to is inspected.
@@ -77,9 +78,10 @@ def is_mirror(alias: str) -> bool:
 
 
 def is_replica(alias: str) -> bool:
-    """Return whether the settings or the server say that the database only follows another one.
+    """Return whether the database is a replica, according to the settings or the server.
 
-    PostgreSQL's ``transaction_read_only`` would also be true of an archive, whose values need their keys.
+    Being read-only is not enough, because a read-only archive has values of its own that still need
+    their keys.
     """
     if is_mirror(alias):
         return True
@@ -97,12 +99,12 @@ def is_replica(alias: str) -> bool:
 
 
 def all_rows(model: type[Model], alias: str) -> QuerySet[Any]:
-    """Return every row of the table. Even the base manager may be one that filters by tenant."""
+    """Return every row of the table, bypassing managers because they may filter by tenant."""
     return QuerySet(model, using=alias)
 
 
 def has_table(model: type[Model], alias: str) -> bool:
-    """Return whether a query of the model would find its table. Raises if that cannot be determined."""
+    """Return whether the model's table exists. Database errors are raised, not treated as False."""
     connection = connections[alias]
     if connection.vendor == "postgresql":
         return _oid(model, alias) is not None
@@ -133,7 +135,8 @@ def database_identity(alias: str) -> tuple[str, ...]:
 def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
     """Return a value that is equal for all aliases and tenants that see the same table.
 
-    Without a model, the value is equal for those that see the same set of tables.
+    If ``model`` is None, the value is equal for aliases and tenants that see the same set of
+    tables.
     """
     if connections[alias].vendor != "postgresql":
         return database_identity(alias)

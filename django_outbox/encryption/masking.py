@@ -49,7 +49,10 @@ def masked(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
 
 
 class StoredValue:
-    """A column's stored text, not decrypted, with its context. ``str()`` returns the mask."""
+    """The text stored in an encrypted column, not decrypted, and the column's name (``context``).
+
+    ``str()`` returns ``••••••``.
+    """
 
     __slots__ = ("context", "raw")
 
@@ -109,14 +112,15 @@ class Undecryptable(StoredValue, Promise):
 
 
 class SavedMask(str):
-    """Text that includes the mask and is a real value, so it may be saved."""
+    """Text that contains ``••••••`` but is a real value, not a placeholder, and may be saved."""
 
     __slots__ = ()
 
 
 class SentMask(str):
-    """The mask as a form submitted it. Two instances are never equal, so that a formset does not
-    report two masked rows as duplicates.
+    """The placeholder ``••••••`` as a form submitted it for an unreadable value.
+
+    Two instances are never equal, so that a formset does not report two masked rows as duplicates.
     """
 
     __slots__ = ()
@@ -178,7 +182,7 @@ else:
 
 
 class MaskInput(forms.TextInput):
-    """A text input that shows the mask.
+    """A read-only text input that shows ``••••••`` in place of an unreadable value.
 
     It uses ``readonly`` instead of ``disabled``, because browsers do not submit disabled inputs.
     """

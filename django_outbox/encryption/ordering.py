@@ -16,7 +16,7 @@ from django_outbox.encryption.queries import orders_by_encrypted
 
 
 def install() -> None:
-    """Extend each of the three libraries if and when the project imports it."""
+    """Patch the admin, Django REST framework and django-filter when the project imports them."""
     compat.when_imported(
         "django.contrib.admin.views.main",
         lambda module: compat.wrap(module.ChangeList, "get_ordering_field", _admin_ordering_field),

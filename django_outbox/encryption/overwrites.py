@@ -47,16 +47,19 @@ def has_mask(value: object) -> bool:
 
 
 def refuse_mask(value: object) -> None:
-    """Raise ``ValidationError`` for text that includes the mask, unless it is known to be harmless."""
+    """Raise ``ValidationError`` if the text contains ``••••••`` and is not a ``SavedMask``.
+
+    Such text was probably built from the placeholder of an unreadable value.
+    """
     if has_mask(value) and not isinstance(value, SavedMask):
         raise ValidationError(MASK_REFUSED, code="masked")
 
 
 def replacing(old: object, new: Any) -> Any:
-    """Return ``new``, marked as harmless if it includes the mask and nothing can be lost.
+    """Return ``new``, wrapped in ``SavedMask`` if it contains ``••••••`` but is safe to save.
 
-    People do write texts such as ``••••••1234``. They are accepted if the old value is empty, or
-    if it includes the mask as well.
+    Real values such as ``••••••1234`` contain the same characters as the placeholder for an
+    unreadable value. They are accepted if the old value is empty or is a ``SavedMask`` too.
     """
     if has_mask(new) and (isinstance(old, SavedMask) or (old in (None, "") and new != MASK)):
         return SavedMask(new)
@@ -64,7 +67,7 @@ def replacing(old: object, new: Any) -> Any:
 
 
 class EncryptedAttribute(DeferredAttribute):
-    """The attribute of an encrypted field on a model. It notices what replaces an unreadable value."""
+    """The descriptor of an encrypted field, which tracks assignments over an unreadable value."""
 
     def __set__(self, instance: Model, value: Any) -> None:
         __traceback_hide__ = True
@@ -104,12 +107,16 @@ def _value_of(field: Any, raw: str) -> Any:
 
 
 def confirm_replacement(field: Any, instance: Model) -> None:
-    """Let the instance's current value replace the unreadable one."""
+    """Allow the instance's current value to be saved over a value that could not be decrypted."""
     instance.__dict__.pop(_marker(field), None)
 
 
 def refuse_derived(field: Any, instance: Model) -> None:
-    """Raise ``ValidationError`` if saving would replace an unreadable value that has been used."""
+    """Raise ``ValidationError`` if the new value may have been computed from an unreadable one.
+
+    That is assumed if the old value's ``Undecryptable`` placeholder was used as text or as a truth
+    value before it was replaced.
+    """
     __traceback_hide__ = True
     replaced = instance.__dict__.get(_marker(field))
     if replaced is None:
@@ -125,7 +132,7 @@ def refuse_derived(field: Any, instance: Model) -> None:
 
 
 def install() -> None:
-    """Guard ``bulk_update()``, which does not call ``Field.pre_save()``."""
+    """Make ``bulk_update()`` protect unreadable values too, as it does not call ``pre_save()``."""
     compat.wrap(QuerySet, "bulk_update", _bulk_update)
 
 

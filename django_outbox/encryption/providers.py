@@ -174,7 +174,7 @@ class FileKeys:
 
 
 def load_ring(provider: KeyProvider, name: str) -> Keyring:
-    """Load a keyring from the provider. Its own exceptions are wrapped in ``KeyringError``."""
+    """Load a keyring from the provider. Unexpected exceptions are wrapped in ``KeyringError``."""
     ring = _ask(provider, provider.load, name)
     if not isinstance(ring, Keyring):
         raise EncryptionSettingsError(
@@ -185,12 +185,15 @@ def load_ring(provider: KeyProvider, name: str) -> Keyring:
 
 
 def load_topic_keys(provider: TopicKeyProvider, topic: str) -> tuple[Key, ...]:
-    """Load a topic's keys from the provider. Its own exceptions are wrapped in ``KeyringError``."""
+    """Load a topic's keys from the provider, wrapping unexpected exceptions in ``KeyringError``."""
     return tuple(_ask(provider, provider.load_topic, topic))
 
 
 def _ask(provider: object, load: Callable[[str], Loaded], name: str) -> Loaded:
-    """Call the provider, and strip the traceback of its errors: exception pages would print the keys in it."""
+    """Call the provider, and remove the traceback from any error that it raises.
+
+    An exception page would otherwise show the keys in the provider's local variables.
+    """
     try:
         return load(name)
     except EncryptionError as error:

@@ -19,7 +19,7 @@ from django_outbox.encryption.uniqueness import UniqueRule, is_duplicate, rules_
 
 
 def install() -> None:
-    """Extend the framework if and when the project imports it."""
+    """Patch Django REST framework's serializers if and when the project imports them."""
     compat.when_imported("rest_framework.serializers", _extend)
 
 
@@ -94,7 +94,7 @@ def _encrypted_source(field: Any) -> Any:
 
 
 class _Unique:
-    """Validates a rule that depends on one field only, like the framework's ``UniqueValidator``."""
+    """A validator for a unique blind index on one field, like DRF's ``UniqueValidator``."""
 
     requires_context = True
 
@@ -118,7 +118,7 @@ class _Unique:
 
 
 class _UniqueTogether(_Unique):
-    """Validates a rule that depends on several fields, like ``UniqueTogetherValidator``."""
+    """A validator for a blind index and other fields together, like ``UniqueTogetherValidator``."""
 
     def __call__(self, value: Any, field: Any) -> None:
         __traceback_hide__ = True

@@ -62,7 +62,7 @@ from django_outbox.encryption.survey import Survey, locations_of, survey
 
 @dataclass(frozen=True, slots=True)
 class Census:
-    """The number of values in a source, by key id. NULL values are not counted."""
+    """The number of stored values that use each key id. NULL values are not counted."""
 
     kids: Mapping[str, int] = field(default_factory=dict)
     index_kids: Mapping[str, int] = field(default_factory=dict)
@@ -91,7 +91,10 @@ Failure = UnchangedRow
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The result of one batch. ``after`` is where the next batch starts, or None at the end."""
+    """The result of re-encrypting one batch.
+
+    ``after`` is the position after which the next batch starts, or None if this was the last batch.
+    """
 
     after: Any
     changed: int = 0
@@ -103,7 +106,10 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """The options for re-encrypting one source. If ``index`` is true, tags are recomputed too."""
+    """The options for re-encrypting one field or other ``Source``.
+
+    If ``index`` is true, blind index tags are recomputed too.
+    """
 
     using: str = "default"
     index: bool = False
@@ -187,7 +193,7 @@ _MAX_PASSES = 10
 
 @dataclass(slots=True)
 class Result:
-    """The result of re-encrypting one source. The run is complete if ``left`` is 0."""
+    """The result of re-encrypting one field or other ``Source``. ``left`` is 0 on completion."""
 
     changed: int = 0
     raced: int = 0
@@ -198,7 +204,10 @@ class Result:
 def reencrypt(
     source: Source, task: Task, report: Callable[[Step], None] = lambda step: None
 ) -> Result:
-    """Re-encrypt every value of the source under the primary key. ``report`` is called after each batch."""
+    """Re-encrypt every value in a field or other ``Source`` with the keyring's primary key.
+
+    ``report`` is called after each batch.
+    """
     result = Result()
     for _ in range(1 if task.dry_run else _MAX_PASSES):
         moved = 0
@@ -228,7 +237,7 @@ def _steps(source: Source, task: Task) -> Iterator[Step]:
 
 
 def census(surveyed: Survey | None = None) -> dict[str, dict[str, Census]]:
-    """Count every source's values, by source and location."""
+    """Count the stored values by key id, separately for each ``Source``, database and tenant."""
     found = (surveyed or survey(sources())).found
     counts: dict[str, dict[str, Census]] = {}
     for source in sources():
@@ -374,7 +383,7 @@ class FieldSource:
                 yield kid.removesuffix("."), index_kid.removesuffix(":"), count
 
     def remaining(self, task: Task) -> int:
-        """Count the rows that are not under the primary key (and index key), or have a wrong tag."""
+        """Count the rows that do not use the current keys yet, or have a wrong blind index tag."""
         left: int = self._rows(task.using).exclude(self._names_primary_keys(task)).count()
         if left or not self._has_to_open(task):
             return left
@@ -417,7 +426,10 @@ class FieldSource:
     # Reading.
 
     def stored(self, using: str, *, sample: bool = False) -> Iterator[str]:
-        """Yield the stored texts without decrypting. ``sample`` reads only the table's two ends."""
+        """Yield the column's stored texts without decrypting them.
+
+        If ``sample`` is true, read only the first and last rows of the table.
+        """
         if sample:
             rows = all_rows(self.field.model, using).values_list("pk", self._stored)
             # NULL is skipped here: filtering a sparse column would make the database scan the table.
@@ -431,7 +443,11 @@ class FieldSource:
             after = batch[-1][0]
 
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
-        """Decrypt the table's first and last values, and the first and last ones under each of these keys."""
+        """Decrypt a sample, and yield each value's key id and whether decryption succeeded.
+
+        The sample has the table's first and last values, and the first and last values that were
+        encrypted with each key in ``kids``.
+        """
         __traceback_hide__ = True
         sample = set(self.stored(using, sample=True))
         for kid in kids:
@@ -465,10 +481,10 @@ class FieldSource:
         return crypto.parse(raw).tag not in index.tags(text, using)
 
     def _has_to_open(self, task: Task) -> bool:
-        """Return whether values that already have the primary key's id must be decrypted too.
+        """Return whether values that already use the current encryption key must be decrypted too.
 
-        Only decryption reveals a tag that was made with other normalisers, or plaintext that looks
-        like ciphertext.
+        Only decryption reveals an outdated blind index tag, or plaintext that looks like
+        ciphertext.
         """
         makes_tags = task.index and self.field.blind_index is not None
         return makes_tags or allows_plaintext(self.field.seal_context)
@@ -483,7 +499,7 @@ class FieldSource:
         return rows.exclude(**{f"{self.field.name}__isnull": True})
 
     def _names_primary_keys(self, task: Task) -> Q:
-        """Return a condition that matches values which already use the current primary keys."""
+        """Return a condition that matches values which already use each keyring's primary key."""
         current = _token_starts_with(self._stored, crypto.header(keyring().primary.kid))
         if not task.index:
             return current
@@ -517,7 +533,11 @@ class FieldSource:
         return seal(plaintext, key, context, tag)
 
     def _write(self, changes: list[Change], using: str) -> tuple[int, list[UnchangedRow]]:
-        """Write the changes. Return the number of concurrent changes, and the rejected rows."""
+        """Write the re-encrypted values, and return a count and a list of the rows not written.
+
+        The count is the number of rows that someone else changed in the meantime. The list has the
+        rows that violate a unique constraint.
+        """
         __traceback_hide__ = True
         for attempt in range(1, _TRIES + 1):
             try:

@@ -1,4 +1,7 @@
-"""Find every table that holds a source's values, and name each place that could not be inspected."""
+"""Find every table that holds encrypted values, and report what could not be inspected.
+
+A *source* is an encrypted model field, or another holder of encrypted values (see ``rotation``).
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,10 @@ class Survey:
     _seen: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
 
     def add(self, source: Locatable, location: Location) -> None:
-        """Add the location unless its tables are already known. Its tenant must be active."""
+        """Record a database and tenant in which the source has tables, unless those are known.
+
+        The caller must activate the location's tenant.
+        """
         tables = tables_of(source, location.alias)
         if tables <= self._seen[source.name]:
             return
@@ -80,7 +86,10 @@ class Survey:
                 self.gaps.append(Gap(source.name, problem))
 
     def add_other_schemas(self, source: Locatable) -> None:
-        """Add a gap for each copy of the source's tables that no alias and no tenant leads to."""
+        """Report each PostgreSQL schema that has a copy of the source's tables but is not scanned.
+
+        No database alias or tenant uses such a schema, so it is recorded as a ``Gap``.
+        """
         if not isinstance(source, Inspectable):
             return
         for model, column in source.columns:
@@ -99,11 +108,11 @@ class Survey:
 def survey(
     sources: Sequence[Locatable], *, everywhere: bool = False, ignore: Collection[str] = ()
 ) -> Survey:
-    """Locate the values of these sources, for every tenant.
+    """Find the tables that hold the encrypted values of these sources, for every tenant.
 
-    ``everywhere``: also inspect read-only databases and those that the routers keep the table out of.
-    Their values cannot be re-encrypted from here, but they still need their keys.
-    ``ignore``: the names of gaps to accept.
+    If ``everywhere`` is true, also inspect read-only databases and databases in which the routers
+    do not allow the table. Their values cannot be re-encrypted from here, but they still need their
+    keys. ``ignore`` names the schemas, databases or sources that need not be inspected.
     """
     result = Survey()
     for tenant in locations.every_tenant():
@@ -170,7 +179,7 @@ def _missing_tables(source: Locatable, tenant: str | None) -> Iterator[Gap]:
 
 
 def _nowhere(source: Locatable, result: Survey) -> Iterator[Gap]:
-    """Yield a gap if the table exists in no database, unless it is for tenants and there are none."""
+    """Yield a ``Gap`` if no database has the source's table and the project has no tenants."""
     is_managed = any(model._meta.managed for model, _ in _columns(source))
     is_reported = any(gap.source == source.name for gap in result.gaps)
     if is_managed and not (result.found[source.name] or is_reported or detected()):
@@ -182,7 +191,7 @@ def _nowhere(source: Locatable, result: Survey) -> Iterator[Gap]:
 
 
 def _add_database(result: Survey, sources: Iterable[Locatable], alias: str) -> None:
-    """Add the sources' tables in this database, whatever the routers say and even if it is read-only."""
+    """Record the sources' tables in this database, even if it is read-only or not routed to."""
     if not locations.is_configured(alias) or locations.is_mirror(alias):
         return
     # Imported here because no other process needs the migration machinery.

@@ -68,7 +68,7 @@ class Tenants(ABC):
 
 
 class DjangoTenants(Tenants):
-    """The hook for django-tenants. A tenant's name is its ``schema_name``."""
+    """The ``Tenants`` implementation for django-tenants. A tenant's name is its ``schema_name``."""
 
     def __init__(self) -> None:
         self._utils: Any = import_module("django_tenants.utils")
@@ -120,7 +120,7 @@ class DjangoTenants(Tenants):
 
 @cache
 def configured() -> Tenants | None:
-    """Return the hook that ``OUTBOX_TENANTS`` names, or None in a project without tenants.
+    """Return an instance of the class that ``OUTBOX_TENANTS`` names, or None if it is not set.
 
     Raises ``ImproperlyConfigured`` if the setting is wrong.
     """
@@ -144,9 +144,9 @@ def configured() -> Tenants | None:
 
 @cache
 def detected() -> Tenants | None:
-    """Return the configured hook, or else the adapter for django-tenants if that is installed.
+    """Return the configured ``Tenants``, or else ``DjangoTenants`` if django-tenants is installed.
 
-    Keys protect every tenant's data, whether or not the project has asked for messages to carry tenants.
+    The key commands must inspect every tenant's data, even if ``OUTBOX_TENANTS`` is not set.
     """
     return configured() or (DjangoTenants() if apps.is_installed("django_tenants") else None)
 

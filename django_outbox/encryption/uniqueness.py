@@ -60,7 +60,10 @@ class UniqueRule:
     def is_violated(
         self, instance: Model, values: dict[str, Any], using: str | None = None
     ) -> bool:
-        """Return whether another row has the instance's values. ``values`` replace attributes."""
+        """Return whether saving the instance would duplicate another row under this constraint.
+
+        ``values`` holds field values to use instead of the instance's own attributes.
+        """
         __traceback_hide__ = True
         row = _Row(self.model, instance, values, using)
         nulls_collide = getattr(self.constraint, "nulls_distinct", None) is False
@@ -143,7 +146,7 @@ def _is_known(value: Any) -> bool:
 
 
 def rules_of(model: type[Model]) -> Iterator[UniqueRule]:
-    """Yield the rules of a model, including those of its parents."""
+    """Yield the unique constraints that include a blind index, for a model and its parents."""
     indexes = [field for field in model._meta.fields if isinstance(field, BlindIndexField)]
     for owner in dict.fromkeys(index.model for index in indexes):
         meta = owner._meta
@@ -182,7 +185,7 @@ def _name_or_expression(item: Any) -> Any:
 
 
 def rules_with(field: Any) -> list[UniqueRule]:
-    """Return the rules that include the blind index of an encrypted field."""
+    """Return the unique constraints that include the blind index of this encrypted field."""
     if field.blind_index is None:
         return []
     return [rule for rule in rules_of(field.model) if field in rule.encrypted]
@@ -197,7 +200,10 @@ def validate(field: Any, value: Any, instance: Model) -> None:
 
 
 def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> bool:
-    """Return whether the rule is violated, or False if one of its values is invalid."""
+    """Return whether the instance would violate the unique constraint ``rule``.
+
+    Return False if one of the values to compare is invalid.
+    """
     __traceback_hide__ = True
     try:
         return rule.is_violated(instance, values)
@@ -227,7 +233,7 @@ def index_may_miss_duplicates(field: Any) -> bool:
 
 
 def refuse_taken(field: Any, unsaved: Unsaved, using: str) -> None:
-    """Raise ``IntegrityError`` as the unique index would if it could see the duplicate."""
+    """Raise ``IntegrityError`` if another row has this value, which the unique index may miss."""
     __traceback_hide__ = True
     for rule in rules_with(field):
         if rule.is_violated(unsaved.instance, {field.name: unsaved.value}, using):
@@ -241,7 +247,7 @@ def refuse_taken(field: Any, unsaved: Unsaved, using: str) -> None:
 
 
 def install() -> None:
-    """Add the rules to ``validate_unique()`` of models and formsets."""
+    """Make ``validate_unique()`` of models and formsets check constraints on blind indexes."""
     compat.report_unique_fields(_unique_field_names)
     compat.wrap(Model, "validate_unique", _validate_instance)
     compat.wrap(BaseModelFormSet, "validate_unique", _validate_formset)
@@ -256,7 +262,10 @@ def _unique_field_names(model: type[Model]) -> list[str]:
 
 
 def _validate_instance(original: Any, instance: Model, exclude: Any = None) -> None:
-    """Cover what ``Field.clean()`` does not see: blank values, and changes by ``Model.clean()``."""
+    """Check uniqueness again for blank values and for values that ``Model.clean()`` changed.
+
+    ``Field.clean()`` checks uniqueness too, but it is not called for those values.
+    """
     __traceback_hide__ = True
     errors: dict[str, list[ValidationError]] = {}
     for rule in rules_of(type(instance)):
@@ -272,7 +281,7 @@ def _validate_instance(original: Any, instance: Model, exclude: Any = None) -> N
 
 
 def _validate_formset(original: Any, formset: Any) -> None:
-    """Compare the forms with each other in the way the blind indexes will, after normalising."""
+    """Report forms of a formset whose values a unique blind index would treat as equal."""
     __traceback_hide__ = True
     original(formset)
     errors = []
@@ -291,7 +300,10 @@ def _validate_formset(original: Any, formset: Any) -> None:
 
 
 def _key(rule: UniqueRule, form: Any, formset: Any) -> tuple[Any, ...] | None:
-    """Return what the constraint compares of this form, or None if that is not known."""
+    """Return the form's values that the unique constraint compares.
+
+    Return None if the values are not known, or if the constraint does not apply to this form.
+    """
     __traceback_hide__ = True
     if rule.expressions or not rule.names <= form.cleaned_data.keys():
         return None

@@ -50,9 +50,9 @@ EventInstance: TypeAlias = _PydanticModel | _MsgspecStruct | _Dataclass
 
 
 class UnreadablePayload(ValueError):
-    """Raised if a class rejects a payload.
+    """Raised if an event type's class rejects a payload.
 
-    Do not trust ``field``, because it may be a key that comes from the payload.
+    ``field`` may be a dictionary key from the payload, so it can contain personal data.
     """
 
     def __init__(self, field: str) -> None:
@@ -116,9 +116,10 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
 
 
 def instance_reader(kind: Any) -> Callable[[str], Any]:
-    """Return the function that builds an instance from JSON text, with the library that writes it.
+    """Return a function that builds an instance of the class from JSON text.
 
-    Raises ``ValueError`` if the class cannot read what its instances write.
+    The function uses the same library that serialises the class. Raise ``ValueError`` if the class
+    cannot read its own serialised instances.
     """
     return _reader(kind)
 
@@ -139,7 +140,7 @@ def _reader(kind: Any) -> Callable[[str], Any]:
 
 
 def _refuse_one_way_fields(kind: type[Any]) -> None:
-    """Raise ``ValueError`` for a field that pydantic writes and would then ignore or refuse."""
+    """Raise ``ValueError`` for a field that pydantic serialises but cannot read back."""
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
     by_name = config.get("populate_by_name") or config.get("validate_by_name")
     decorators = getattr(kind, "__pydantic_decorators__", None)
@@ -174,10 +175,10 @@ def _classes_within(kind: Any, seen: set[Any]) -> Iterator[type[Any]]:
 
 @cache
 def field_values(root: Any) -> Callable[[Any], list[Any]]:
-    """Return a function that lists the serialised field values of an object in a ``root`` payload.
+    """Return a function that lists the field values of an object inside a payload.
 
-    The function omits every value that serialisation might change, so its result can be used to
-    compute a lower bound of the payload's size.
+    ``root`` is the payload's class. The function omits every value that serialisation might change,
+    so its result can be used to compute a lower bound of the payload's size.
     """
     declared: set[type[Any]] = set()
     with suppress(NameError, TypeError):  # A class with a schema may have unresolvable type hints.
@@ -243,7 +244,7 @@ def _writer(kind: Any) -> Callable[[Any, _IsProtected], Any] | None:
 
 
 def _read(definition: Any) -> tuple[_Library, Schema]:
-    """Return the first library that supports the class and its annotations, and its schema."""
+    """Return the first library that supports the class and its annotations, and the JSON Schema."""
     reasons = []
     for library in _libraries(definition):
         try:
@@ -652,7 +653,7 @@ def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -
 
 
 def unprotected_member(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
-    """Return the path of a field that its class marks but that would be sent in plaintext.
+    """Return the path of a field that would be sent in plaintext despite its x-gdpr annotation.
 
     Return an empty string if there is no such field.
     """

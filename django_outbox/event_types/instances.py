@@ -21,7 +21,7 @@ _FIELDS = tuple(each.name for each in fields(Message))
 
 
 class UnhandledSchemaVersion(UnknownSchemaVersion):
-    """Raised if a message's topic and version match none of the classes that a consumer accepts."""
+    """Raised if none of a consumer's classes is registered for a message's topic and version."""
 
     def __init__(self, message: Message, classes: Sequence[type[Any]]) -> None:
         MalformedMessage.__init__(

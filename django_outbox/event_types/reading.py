@@ -1,4 +1,4 @@
-"""Validate, decrypt and upcast a received payload before a handler gets it.
+"""Validate and decrypt a received payload, and convert it to a newer schema version (upcast it).
 
 The payload's structure is validated before decryption, and its values are validated afterwards.
 Fields stay encrypted if the consumer asks for that, or if they were encrypted with another

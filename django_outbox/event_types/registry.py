@@ -1,4 +1,4 @@
-"""The registry of event types, and of the upcasters that convert payloads between versions.
+"""The registry of event types and upcasters (functions that convert a payload to the next version).
 
 A schema is compiled when it is registered, so an invalid schema is reported when the project starts
 rather than when the first event is enqueued.
@@ -250,7 +250,7 @@ _upcasters: dict[tuple[str, int], Upcaster] = {}
 
 
 class NoUpcaster(Exception):
-    """Raised if a payload's version is not registered and has no upcaster to the next version."""
+    """Raised if a payload's version is not registered and no ``@upcasts`` function converts it."""
 
     def __init__(self, topic: str, version: int) -> None:
         super().__init__(f"{topic!r}: no upcaster from version {version} to {version + 1}.")
@@ -281,7 +281,7 @@ def upcasts(topic: str, version: int) -> Callable[[Function], Function]:
 
 
 def upcast(topic: str, version: int, payload: Any) -> tuple[int, Any]:
-    """Apply the topic's upcasters to a payload, and return the resulting version and payload.
+    """Run the topic's ``@upcasts`` functions on a payload, and return the new version and payload.
 
     Upcasting stops early at a registered version that has no upcaster, because a handler may deal
     with several versions itself. The payload of an unregistered topic is returned unchanged.
@@ -304,14 +304,14 @@ def upcast(topic: str, version: int, payload: Any) -> tuple[int, Any]:
 
 
 def version_after_upcasting(topic: str, version: int) -> int:
-    """Return the version in which handlers get a message that was sent in this version."""
+    """Return the schema version that handlers receive after the ``@upcasts`` functions have run."""
     while version < _latest.get(topic, 0) and (topic, version) in _upcasters:
         version += 1
     return version
 
 
 def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tuple[int, Any]:
-    """Return the version and the JSON form of an upcaster's result.
+    """Return the schema version and the JSON form of what an ``@upcasts`` function returned.
 
     If the result is an instance of an event type's class, that class determines the version.
     """

@@ -133,7 +133,7 @@ class CompiledSchema:
         )
 
     def _expected(self, error: jsonschema_rs.ValidationError, keyword: str, pointer: str) -> str:
-        """Return what the schema asks for at the place of the error."""
+        """Return a description of what the schema requires of the value that failed validation."""
         __traceback_hide__ = True
         details: dict[str, Any] = error.kind.as_dict()
         if keyword in ("anyOf", "oneOf", "propertyNames"):

@@ -1,4 +1,4 @@
-"""The placeholder for a field that another service encrypted with a key this service lacks."""
+"""The placeholder for a payload field that was encrypted with another service's unavailable key."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class SealedMember(dict[str, str]):
         return name == WRAPPER or self.refuse()
 
     def get(self, name: str, default: object = None) -> str:
-        """Return the encrypted token for the name ``$jwe``, for code that decrypts it itself."""
+        """Return the encrypted value if ``name`` is ``$jwe``, so that callers can decrypt it."""
         return self[name]
 
     def __getattr__(self, name: str) -> NoReturn:

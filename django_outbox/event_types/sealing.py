@@ -170,9 +170,10 @@ _CONTEXT = "django_outbox.outboxmessage.index_tag"
 
 
 def tag_of(event_type: EventType, payload: Any, using: str) -> str:
-    """Return the index tag of a plaintext payload, or an empty string if it has no indexed value.
+    """Return the blind index tag for the payload's ``index_by`` field, which must be in plaintext.
 
-    If the index keyring cannot be used with this database, the keyring's exception is raised.
+    Return an empty string if there is no such value. If the index keyring cannot be used with this
+    database, the keyring's exception is raised.
     """
     __traceback_hide__ = True
     text = indexed_text(event_type, payload)
@@ -189,7 +190,7 @@ def indexed_text(event_type: EventType, payload: Any) -> str:
 
 
 def tag_under(key: Key, value: str, normalisers: tuple[str, ...]) -> str:
-    """Return the value's tag for this key, or an empty string if the normalised value is empty."""
+    """Return the value's blind index tag for this key, or "" if it is empty after normalising."""
     __traceback_hide__ = True
     normalised = normalise(value, normalisers)
     return f"{key.kid}:{blind_tag(key.secret, _CONTEXT, normalised)}" if normalised else ""

@@ -130,12 +130,15 @@ class SensitiveFields:
         self._refuse_half_marked()
 
     def members(self, payload: Any, mark: Mark) -> Iterator[Member]:
-        """Yield the payload's fields that have this annotation, but not fields nested in them."""
+        """Yield the payload's fields that the schema marks with ``mark`` (personal or forbidden).
+
+        Fields nested inside a marked field are not yielded separately.
+        """
         if mark in self._root.marks_below:
             yield from _walk(self._root, payload, "", "", mark)
 
     def any(self, mark: Mark) -> bool:
-        """Return whether the schema uses this annotation on any field."""
+        """Return whether the schema marks any field with ``mark`` (personal or forbidden)."""
         return mark in self._root.marks_below
 
     @property
@@ -144,11 +147,14 @@ class SensitiveFields:
         return self._root.names
 
     def marked_steps(self) -> set[str]:
-        """Return the pointer segments of the top-level fields that are or contain marked fields."""
+        """Return the top-level fields that are or contain a personal or forbidden field.
+
+        Each name is escaped as a segment of a JSON pointer.
+        """
         return {step for step, position in self._root.below() if position.marks_below}
 
     def cover(self, pointer: str, mark: Mark) -> bool:
-        """Return whether the field at the pointer, or an enclosing field, has this annotation."""
+        """Return whether the field at the JSON pointer, or a field around it, has this ``mark``."""
         return any(mark in position.marks for position in self._along(pointer))
 
     def protect(self, pointer: str) -> bool:
@@ -201,7 +207,7 @@ class SensitiveFields:
     # These methods treat the schema as a graph in which each JSON object is a node.
 
     def position(self, described: list[Any]) -> _PayloadPosition:
-        """Return the payload position that these schema nodes describe together.
+        """Return the ``_PayloadPosition`` for a value that all of these subschemas describe.
 
         Positions are cached because every ``enqueue()`` walks a payload. Fields that are described
         by the same nodes share one position, so the size of the cache depends only on the schema.
@@ -313,7 +319,7 @@ class SensitiveFields:
 
 
 class _PayloadPosition:
-    """A position in a payload, together with all schema nodes that describe it."""
+    """A path in a payload, together with all subschemas that describe the value at that path."""
 
     def __init__(self, fields: SensitiveFields, described: list[Any]) -> None:
         self._fields = fields
@@ -327,7 +333,7 @@ class _PayloadPosition:
 
     @cached_property
     def marks_below(self) -> tuple[Mark, ...]:
-        """The annotations that apply to this position or to any position nested in it."""
+        """The x-gdpr annotations that apply to this field or to any field nested in it."""
         return _marks(self._fields.reachable(self.described, _OF_ANYTHING))
 
     @cached_property
@@ -382,7 +388,10 @@ class _PayloadPosition:
         return found
 
     def below(self) -> Iterator[tuple[str, _PayloadPosition]]:
-        """Yield the path segment, as errors show it, and the position of each direct child."""
+        """Yield a (name, position) pair for each field or item directly inside this one.
+
+        The name is the path segment that error messages show.
+        """
         yield from ((escape_step(name), self.member(name)) for name in self.names)
         yield from ((str(index), self.item(index)) for index in range(self._leading + 1))
         patterns = _subschemas_of_all(self._nodes, ("patternProperties",))

@@ -87,7 +87,10 @@ class SizeEstimate:
         return budget
 
     def _unpack(self, value: Any, budget: int) -> tuple[int, Collection[Any] | None]:
-        """Return the budget left after a value of a less common type, and its items or None."""
+        """Measure a value of a less common type, and return the remaining budget and its items.
+
+        The items still have to be measured. They are None if the value is not a container.
+        """
         __traceback_hide__ = True
         if isinstance(value, SealedMember):
             self.keeps_its_shape = False

@@ -15,7 +15,7 @@ from django.db import InterfaceError, InternalError, OperationalError, Programmi
 
 
 def add_ignore_argument(parser: ArgumentParser) -> None:
-    """Add ``--ignore``, with which an operator accepts a place that the command cannot inspect."""
+    """Add ``--ignore``, which names a schema, database or source that need not be inspected."""
     parser.add_argument(
         "--ignore",
         action="append",

@@ -62,7 +62,7 @@ class Command(BaseCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, sources: list[str], **options: Any) -> None:
-        """Re-encrypt each source in each database, and fail if any value is left."""
+        """Re-encrypt the stored values in each database, and fail if any value is left undone."""
         if options["batch_size"] < 1 or options["pause"] < 0:
             raise CommandError("--batch-size must be at least 1, and --pause must not be negative.")
         rings = _rings()
@@ -109,7 +109,7 @@ class Command(BaseCommand):
             raise CommandError("\n".join(problems))
 
     def run(self, source: rotation.Source, task: rotation.Task, verbosity: int, where: str) -> int:
-        """Re-encrypt one source in one database, and return the number of values left."""
+        """Re-encrypt one field or other source in one database. Return how many values remain."""
 
         def report(step: rotation.Step) -> None:
             if verbosity > 1:
@@ -136,7 +136,10 @@ def _is_in(source: rotation.Source, location: Location, alias: str) -> bool:
 def _try_primary_key(
     tasks: list[tuple[rotation.Source, Location]], rings: list[Keyring]
 ) -> list[Undecryptable]:
-    """Decrypt a sample of the values under the primary key, which the run itself would skip."""
+    """Decrypt a sample of the values that already use the primary key, and return the failures.
+
+    Re-encryption normally skips these values, so it would not notice that the key is wrong.
+    """
     failed: list[Undecryptable] = []
     for ring in rings:
         if ring.name == conf.DEFAULT:
