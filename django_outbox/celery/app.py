@@ -131,7 +131,10 @@ def _adapt_copied_app(**kwargs: Any) -> None:
 
 
 def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
-    """Report a missing entry in ``INSTALLED_APPS``, without which our other checks do not run."""
+    """Report an error if ``django_outbox`` is missing from ``INSTALLED_APPS``.
+
+    The library's other system checks do not run in that case.
+    """
     return check_app_is_installed("The Celery app sends its task calls through the outbox")
 
 

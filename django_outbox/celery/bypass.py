@@ -59,7 +59,8 @@ def is_excluded(task: str) -> bool:
 def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | None:
     """Return why a task call made now bypasses the outbox, or None if it is stored there.
 
-    A call with a key is stored even outside a transaction, because keys only work in the outbox.
+    A call with a ``Replace`` or ``Unique`` key is stored even outside a transaction, because these
+    keys only work in the outbox.
 
     :raises InvalidKey: The call has a key, but the task is excluded.
     :raises NotInTransaction: No transaction is open and ``OUTSIDE_TRANSACTION`` is ``"error"``.
@@ -89,7 +90,7 @@ _logged: dict[str, set[Bypass]] = {}
 
 
 def report_bypass(task: str, reason: Bypass) -> None:
-    """Count the call, and log it if it is the first one of this task with this reason."""
+    """Count a task call that bypasses the outbox, and log it once per task and reason."""
     name = task if task in _logged or len(_logged) < _MAX_NAMES else "other"
     observers.task_bypassed(name, reason.value)
     logged = _logged.setdefault(name, set())

@@ -68,10 +68,11 @@ class CallPublisher(TaskPublisher):
         return []
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send the calls, and declare their queues as Celery does.
+        """Send the stored task calls, and declare their queues as Celery does.
 
-        A call whose queue has to be declared is reported as not sent, so the relay sends it in its next
-        batch. Declaring therefore only uses the time that sending has left of the lease.
+        Queues are declared after sending, so that a slow declaration cannot delay the other calls.
+        A call whose queue had to be declared is reported as not sent, and the relay sends it in a
+        later batch.
         """
         ends = monotonic() + self.longest_publish.total_seconds()
         receipts = super().publish(messages)
@@ -135,7 +136,11 @@ class CallPublisher(TaskPublisher):
         return ()
 
     def _declare(self, messages: Sequence[Message], seconds: float) -> set[UUID]:
-        """Declare what the calls need on RabbitMQ, and return the ids for which it answered in time."""
+        """Declare the queues and exchanges that these task messages need on RabbitMQ.
+
+        Return the ids of the messages whose declarations RabbitMQ accepted or refused before the
+        timeout, which is at most ``seconds``.
+        """
         for remembered in (self._declared, self._redeclared):
             if len(remembered) > _MAX_REMEMBERED:
                 remembered.clear()
@@ -158,10 +163,11 @@ class CallPublisher(TaskPublisher):
 
 
 def _declare_entity(app: Any, entity: Entity) -> None:
-    """Declare a queue or an exchange, on a connection of its own because a refusal can close it.
+    """Declare a queue or an exchange on a separate connection.
 
-    Raises an exception only if the connection fails. If the definition is refused, the call is still sent:
-    it either reaches the existing queue or is unroutable.
+    RabbitMQ may close the connection if it refuses the definition. A refusal is only logged, and
+    the task message is still sent: it either reaches the existing queue or is unroutable. This
+    function raises an exception only if the connection fails.
     """
     timeouts = {"read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
     with app.connection_for_write(

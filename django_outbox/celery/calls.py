@@ -84,9 +84,10 @@ def send_task_message(
 
 
 def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str, str | None]:
-    """Return the payload fields that tell the relay what Celery would have declared for the call.
+    """Return the fields of the outbox row's payload that say which queue the relay must declare.
 
-    The name is enough for a queue in the app's settings. Anything else is stored with its definition.
+    A queue from the app's settings is stored by name. Any other queue or exchange is stored with
+    its full definition.
     """
     match declared:
         case []:
@@ -171,7 +172,7 @@ class _CapturingProducer(Producer):
         }
 
     def _keep_event(self, kind: str, fields: dict[str, Any], *args: Any, **options: Any) -> None:
-        """Keep the ``task-sent`` event, for the relay to send."""
+        """Keep Celery's ``task-sent`` monitoring event, so that the relay can send it later."""
         self.message["sent_event"] = fields
 
 

@@ -45,7 +45,10 @@ def _outbox_app() -> Any:
 
 
 def _unloaded_app_modules() -> Iterator[str]:
-    """Yield the modules beside the settings that set up the outbox for Celery, but were not imported."""
+    """Yield the modules that connect a Celery app to the outbox but have not been imported.
+
+    Only files named ``*celery*.py`` in the packages that contain the settings module are searched.
+    """
     package = str(getattr(django_settings, "SETTINGS_MODULE", None) or "")
     while package := package.rpartition(".")[0]:
         for folder in getattr(sys.modules.get(package), "__path__", ()):
@@ -59,7 +62,10 @@ def _unloaded_app_modules() -> Iterator[str]:
 
 
 def _check_current_app(app: Any) -> Iterator[CheckMessage]:
-    """Check the app that ``shared_task`` uses. Reads no tasks, because that would finalize the app."""
+    """Check that the current Celery app, which ``shared_task`` uses, sends through the outbox.
+
+    This check does not read ``app.tasks``, because that would finalize the app.
+    """
     from celery import current_app
     from kombu.utils.imports import symbol_by_name
 

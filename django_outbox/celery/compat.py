@@ -123,8 +123,8 @@ def knows_task(consumer: Any, name: str) -> bool:
 
 
 class IgnoresStoredSuccess:
-    """A mixin for a worker's ``Request`` that disregards results in the backend when a process is lost."""
+    """A mixin for Celery's ``Request`` that ignores a stored result when a pool process dies."""
 
     def _success_was_stored(self) -> bool:
-        """Return False, because Celery 5.7 acknowledges the message otherwise."""
+        """Return False, so that Celery 5.7 does not acknowledge the message of a dead process."""
         return False

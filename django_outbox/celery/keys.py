@@ -1,6 +1,7 @@
-"""Keys and cancellation for Celery tasks that are sent through the outbox.
+"""Deduplication keys and cancellation for Celery tasks that are sent through the outbox.
 
-This module can be imported before Django has its settings.
+A key is a ``Replace`` or a ``Unique``, and is unrelated to encryption keys. This module can be
+imported before Django has its settings.
 """
 
 from __future__ import annotations
@@ -26,7 +27,12 @@ KEY_OPTION: Final = "outbox_keyed_call"
 
 @dataclass(slots=True)
 class KeyedCall:
-    """The key of one task message, and the outcome once the message has been stored or dropped."""
+    """Passes a ``Replace`` or ``Unique`` key to the code that stores a task message.
+
+    ``send_with_key`` gives this object to ``apply_async`` as an option, and reads ``outcome``
+    afterwards. If the new message was dropped as a duplicate of an existing one, ``task_id`` is the
+    id of the existing task.
+    """
 
     key: Key
     outcome: KeyOutcome = KeyOutcome.NEW
@@ -34,7 +40,7 @@ class KeyedCall:
 
 
 def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResult[Any]]:
-    """Send a Celery task through the outbox with a key.
+    """Send a Celery task through the outbox with a ``Replace`` or ``Unique`` key.
 
     The message is stored in the current transaction, or in a new one if none is open.
 

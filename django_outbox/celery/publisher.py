@@ -160,7 +160,7 @@ class TaskRoute:
 
 @dataclass(frozen=True, slots=True)
 class TaskCall:
-    """A task message with its destination, ready to be sent."""
+    """A task message with its exchange and routing key, ready to be sent."""
 
     message: Message
     """The outbox message from which the task message was built."""
@@ -439,7 +439,7 @@ class TaskPublisher(ABC):
         return receipts
 
     def _send(self, group: tuple[str, bool], calls: Sequence[TaskCall]) -> list[Receipt]:
-        """Send calls that all go to one exchange."""
+        """Send task messages that all go to the same exchange."""
         outgoing: list[Outgoing] = []
         receipts: list[Receipt] = []
         for call in calls:

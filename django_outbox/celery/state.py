@@ -22,7 +22,10 @@ _is_resending: ContextVar[bool] = ContextVar("django_outbox_resending", default=
 
 @contextmanager
 def resending() -> Iterator[None]:
-    """Send the task messages of this block directly, because they continue a running task."""
+    """Make task messages that are sent inside the ``with`` block bypass the outbox.
+
+    This is used when a running task retries or replaces itself.
+    """
     token = _is_resending.set(True)
     try:
         yield
@@ -61,7 +64,7 @@ _migrating: set[str] = set()
 
 
 def is_migrating() -> bool:
-    """Return whether ``migrate`` has started in this process and has not completed the outbox table."""
+    """Return whether ``migrate`` is running in this process, or left the outbox table incomplete."""
     return bool(_migrating)
 
 

@@ -180,9 +180,10 @@ def dead_letter(task: Any, reason: str) -> bool:
 
 
 def _visibility_options(connection: Any, options: dict[str, Any]) -> dict[str, Any]:
-    """Return options that split a long countdown into a first wait and a remaining delay.
+    """Return Celery options that shorten a long countdown, and put the rest of it in a header.
 
-    Brokers such as Redis redeliver a message that a worker holds beyond ``visibility_timeout``.
+    Brokers such as Redis redeliver a message that a worker holds for longer than
+    ``visibility_timeout``, so the countdown is limited to half of that time.
     """
     longest = compat.visibility_timeout(connection) / 2
     countdown = options.get("countdown") or 0
@@ -209,7 +210,11 @@ def _wait_options(request: Any, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _work_queue(request: Any) -> WorkQueue | None:
-    """Return the queue in ``OUTBOX["TOPOLOGY"]`` that the message was sent to directly, or None."""
+    """Return the configured queue that the task's message was addressed to by name.
+
+    Return None if the message was routed through a named exchange, or if the queue is not in
+    ``OUTBOX["TOPOLOGY"]``.
+    """
     delivery = request.delivery_info or {}
     if delivery.get("exchange") or not delivery.get("routing_key"):
         return None
@@ -609,9 +614,10 @@ class ConsumerTask(ConsumerMixin, Task):  # type: ignore[misc, type-arg] # gener
 
 @cache
 def _count_repeats() -> None:
-    """Start summarizing repeated log records, once per process and until it shuts down.
+    """Start summarizing repeated log records in this process, until the process shuts down.
 
-    This happens at the first task, because pool processes are forked from one that runs no tasks.
+    This is called when the first task runs, because pool processes are forked from a parent process
+    that runs no tasks.
     """
     counting = contextlib.ExitStack()
     counting.enter_context(counting_repeats())

@@ -17,10 +17,11 @@ from django_outbox.celery.state import resending
 
 
 class _RetriesDirectly(Task):  # type: ignore[type-arg] # generic in the stubs only
-    """Sends retries and replacements straight to the broker.
+    """A task class whose ``retry()`` and ``replace()`` bypass the outbox.
 
-    Both end the task with an exception, which would roll back their row. Also, a task that retries because
-    the database is down cannot write a row, and Celery drops a task whose retry fails.
+    Both methods end the task with an exception, which could roll back an outbox row that they had
+    written. Also, a task that retries because the database is down cannot write a row, and Celery
+    drops a task whose retry fails.
     """
 
     def retry(self, *args: Any, **kwargs: Any) -> Any:
@@ -64,7 +65,11 @@ def uses_outbox(app: Any) -> bool:
 
 
 def _is_stored_now(task: Any) -> bool:
-    """Return whether a call made now is stored, and cannot be sent before the caller commits."""
+    """Return whether a task call made now would be stored in the outbox.
+
+    The result is False if the caller's transaction is in another database than the outbox, because
+    the relay could then send the task before the caller commits.
+    """
     if task.app.conf.task_always_eager or not uses_outbox(task.app):
         return False
     from django_outbox.celery.bypass import reason_to_bypass
@@ -77,7 +82,10 @@ def _is_stored_now(task: Any) -> bool:
 
 
 def acts_when_called(task: Any) -> bool:
-    """Return whether the task's class runs its own code when the task is called, such as taking a lock."""
+    """Return whether the task's class overrides ``delay`` or ``apply_async``.
+
+    Such a class may have side effects when the task is called, such as taking a lock.
+    """
     return any(
         name in vars(cls)
         for cls in type(task).__mro__
@@ -87,11 +95,12 @@ def acts_when_called(task: Any) -> bool:
 
 
 def adapt(task: Any) -> None:
-    """Add our behaviour to a task whose base class comes from the project or from another package.
+    """Add the outbox's task methods to a task that has a custom base class.
 
-    Our class comes after the task's own classes, so their methods run first and reach ours by ``super()``.
-    A class that acts when it is called keeps Celery's ``delay_on_commit``, because a rollback would not
-    undo what the class did. The check W073 reports such a class.
+    The added class comes after the task's own classes, so their methods run first and reach the
+    added ones through ``super()``. A class that overrides ``delay`` or ``apply_async`` keeps
+    Celery's ``delay_on_commit``, because a rollback would not undo the override's side effects. The
+    check W073 reports such a class.
     """
     if not isinstance(task, Task) or isinstance(task, _RetriesDirectly):
         return

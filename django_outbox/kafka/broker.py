@@ -63,7 +63,11 @@ class KafkaBroker(Broker):
         return declare(self._topics(), self._options, dry_run=dry_run)
 
     def _topics(self) -> Iterator[KafkaTopic]:
-        """Yield the topics of the publisher and its queues, with what Debezium needs if it publishes here."""
+        """Yield the Kafka topics that the publisher and its queues need.
+
+        If Debezium publishes to this cluster, its heartbeat topic is included, and the topics that
+        it writes to get a size limit that fits the largest message.
+        """
         routes = outbox_settings().routes.of_kind(Kind.DEBEZIUM)
         from_debezium = self._connector_topics(routes)
         for topic in topics_of(self.alias, self._options):
@@ -120,7 +124,10 @@ class KafkaBroker(Broker):
         return KafkaDeadLetters(self.queues(), self._options)
 
     def destination(self, consumer: str, queue: str) -> NoReturn:
-        """Raise ``NoQueueOfConsumer``, because on Kafka a new consumer group needs no replay."""
+        """Raise ``NoQueueOfConsumer``, because Kafka does not support a replay to one consumer.
+
+        A new consumer group does not need a replay: it starts at the oldest stored event.
+        """
         raise NoQueueOfConsumer(
             f"On Kafka, a new consumer needs no replay. Give {consumer!r} a queue of its own,"
             " which starts at the oldest event that Kafka still has."

@@ -39,7 +39,10 @@ class Sending:
 
 
 class Handshakes:
-    """Records TLS and SASL failures, which the client's calls report only as time-outs or transport errors."""
+    """Records the TLS and SASL errors of a Kafka client.
+
+    The client's own methods report these errors only as timeouts or transport errors.
+    """
 
     def __init__(self) -> None:
         self.failure = ""
@@ -122,7 +125,7 @@ class Client:
         return self._down_at >= began
 
     def take_failed_partitions(self) -> dict[tuple[str, int], str]:
-        """Return the error of each partition whose last report was a failure, and forget these."""
+        """Return and clear the errors of the partitions whose last delivery report was a failure."""
         failed, self._failed_partitions = self._failed_partitions, {}
         return dict(failed)  # another thread may still be adding to it
 

@@ -245,8 +245,9 @@ class GroupReceiver(Receiver[Delivery]):
     def _take(self, limit: int, timeout: float) -> list[Delivery]:
         """Return the next deliveries, up to about ``limit``.
 
-        Each partition contributes at most as many as this process has already handled from it, or
-        one at the start.
+        The first batch contains only one record from each partition. After that, the limit for a
+        partition is the number of its records that this process has handled successfully, not
+        counting duplicates.
         """
         if not self._polled:
             self._poll(timeout)
@@ -323,7 +324,11 @@ class GroupReceiver(Receiver[Delivery]):
         return topic != "" and any(matches(pattern, topic) for pattern in self._queue.patterns)
 
     def dispose_unwanted(self, received: Received[Delivery]) -> None:
-        """Skip an event meant for other groups, and treat any other event as unhandled."""
+        """Dispose of an event that has no matching consumer.
+
+        If this queue is not configured to receive the event's topic, the event is skipped.
+        Otherwise it is treated as an unhandled message.
+        """
         if self._is_bound_to(received.message.topic):
             super().dispose_unwanted(received)
         else:
@@ -364,9 +369,10 @@ class GroupReceiver(Receiver[Delivery]):
         *,
         may_be_poison: bool = False,
     ) -> None:
-        """Store the delivery's offset.
+        """Store the delivery's offset, which marks the record as done.
 
-        For a retry or a dead letter, do so only after the brokers have confirmed the copy.
+        To retry or dead-letter the record, first copy it to the retry topic or the dead-letter
+        topic. The offset is then stored only after the brokers have confirmed the copy.
         """
         if not isinstance(disposition, Ack):
             reason = ""
@@ -426,7 +432,10 @@ class GroupReceiver(Receiver[Delivery]):
         return Sending(uuid4(), wait.queue, copy_of(delivery, headers))
 
     def _send(self, sending: Sending) -> str:
-        """Publish one copy. Return an empty string on success, or the error's name."""
+        """Publish a record to a retry topic or a dead-letter topic.
+
+        Return an empty string on success, or the error's name.
+        """
         if self._producer is None:
             self._producer = Client(self._options)
         deadline = monotonic() + self._options.confirm_timeout
@@ -439,7 +448,10 @@ class GroupReceiver(Receiver[Delivery]):
     def _hold(
         self, delivery: Delivery, topic: str, error: str, again: Callable[[], object]
     ) -> None:
-        """Pause the partition of a delivery whose copy could not be published, and try again later."""
+        """Pause the delivery's partition, and call ``again`` after a delay.
+
+        This is used when the record could not be copied to a retry topic or a dead-letter topic.
+        """
         self._failures += 1
         delay = retry_delay(self._failures, outbox_settings().outage)
         logger.error(
@@ -470,7 +482,10 @@ class GroupReceiver(Receiver[Delivery]):
             self._client.resume([delivery.partition.at(0)])
 
     def sleep(self, seconds: float) -> bool:
-        """Wait with all partitions paused while still polling. Return whether to stop."""
+        """Wait with all partitions paused, and return whether the receiver should stop.
+
+        Polling continues meanwhile, so that this process stays in the consumer group.
+        """
         until = monotonic() + seconds
         self._pause(self._partitions.values())
         while True:

@@ -125,7 +125,7 @@ class KafkaDeadLetters:
         producer: Client,
         visit: Visit,
     ) -> None:
-        """Publish copies of the requeued dead letters, and write a marker for each one removed."""
+        """Republish the requeued dead letters, and mark requeued and discarded ones as removed."""
         copies: dict[UUID, Sending] = {}
         done: list[tuple[Delivery, Decision]] = []
         waiting: dict[UUID, Delivery] = {}
@@ -173,9 +173,13 @@ class KafkaDeadLetters:
     def _reading(
         self, queue: str, timeout: float, visit: Visit | None = None
     ) -> Iterator[Consumer]:
-        """Open a consumer for the topic. An outage interrupts a visit that has already read a dead letter.
+        """Yield a Kafka consumer for reading the dead-letter topic, and close it afterwards.
 
-        The client requires a group, so it gets the topic's name as one. It never joins it or commits offsets.
+        A Kafka error raises ``BrokerUnavailable``. If ``visit`` has already seen a dead letter, the
+        error is stored in ``visit.interruption`` instead.
+
+        The client requires a group name, so the topic's name is used. The consumer never joins the
+        group or commits offsets.
         """
         handshakes = Handshakes()
         config = {

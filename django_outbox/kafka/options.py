@@ -289,7 +289,7 @@ class GroupQueue(ConsumedQueue):
 
     @property
     def is_ordered(self) -> bool:
-        """Whether a failed message pauses its partition, which it does without retry topics."""
+        """Whether a failed message pauses its partition. This is true if there are no retry topics."""
         return not self.retry_delays
 
     @property

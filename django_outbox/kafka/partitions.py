@@ -36,7 +36,7 @@ class _Failure:
 
 @dataclass(slots=True)
 class Split:
-    """The records of one call of the publisher, divided by the state of their partitions."""
+    """The records of one batch, divided by whether their partitions are down."""
 
     sendable: list[Sending] = field(default_factory=list)
     held: dict[Partition, list[Sending]] = field(default_factory=dict)
@@ -65,7 +65,7 @@ class DownPartitions:
             self._failures |= {each: _Failure(error, now) for each, error in errors.items()}
 
     def recover(self, partition: Partition) -> None:
-        """Use the partition again."""
+        """Mark the partition as available, so that records are sent to it again."""
         with self._lock:
             self._failures.pop(partition, None)
 
@@ -96,9 +96,10 @@ class DownPartitions:
 
     @contextmanager
     def trial(self, *, delays_others: bool) -> Iterator[bool]:
-        """Yield whether the caller may send trials now. Only one thread at a time may.
+        """Yield whether the caller may now send records to test if down partitions have recovered.
 
-        A trial that would delay healthy records of the same batch also has to wait for the trial interval.
+        Only one thread at a time may run this test. If the test would delay other records of the
+        same batch, it is allowed only after the trial interval has passed.
         """
         with self._lock:
             is_early = delays_others and monotonic() < self._next_trial
@@ -113,12 +114,15 @@ class DownPartitions:
                     self._next_trial = monotonic() + self._trial_interval
 
     def _is_random(self, key: bytes | None) -> bool:
-        """Return whether the client may choose any partition for this key."""
+        """Return whether the client may choose any partition for a record with this record key."""
         name = self._partitioner
         return name == "random" or (key is None and name.endswith("_random"))
 
     def _hash_function(self) -> Callable[[bytes, int], int] | None:
-        """Return the client's own function for the partitioner. Versions before 2.13 do not have it."""
+        """Return confluent-kafka's function that computes the partition for a record key.
+
+        Return None if there is no such function, as in versions before 2.13.
+        """
         import confluent_kafka
 
         return getattr(confluent_kafka, self._partitioner.removesuffix("_random"), None)

@@ -251,7 +251,7 @@ class KafkaPublisher:
         return sendings, refused
 
     def _send(self, client: Client, sendings: Sequence[Sending]) -> tuple[list[Receipt], bool]:
-        """Send the records. Return their receipts, and whether an outage of any size was found."""
+        """Send the records. Return their receipts, and whether a partition or the cluster is down."""
         began = time.monotonic()
         deadline = began + self._options.confirm_timeout
         errors = client.send(sendings, deadline)
@@ -288,7 +288,11 @@ class KafkaPublisher:
         return False
 
     def _hold(self, split: Split, *, may_try: bool) -> list[Receipt]:
-        """Return the receipts of the records whose partitions are down, after a trial if one is due."""
+        """Return receipts for the records whose partitions are marked as down.
+
+        If a trial is allowed now, the first record for each of these partitions is sent, to test
+        whether the partition has recovered. The other records are not sent.
+        """
         tried: dict[UUID, str] = {}
         is_down = False
         if split.held and may_try:
@@ -311,7 +315,11 @@ class KafkaPublisher:
         return receipts
 
     def _try(self, sendings: Sequence[Sending]) -> tuple[dict[UUID, str], bool]:
-        """Send trials with a producer that gives up early. Return their errors, and whether no broker answered."""
+        """Send records with a short timeout, to test whether their partitions have recovered.
+
+        Return the error name for each message id (empty on success), and whether the whole cluster
+        is down.
+        """
         from django_outbox.kafka.client import Client
 
         config = {**self._options.config, **_NO_LINGER}

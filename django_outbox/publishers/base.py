@@ -69,7 +69,7 @@ class Receipt:
 
 @runtime_checkable
 class Bounded(Protocol):
-    """A publisher with a known maximum duration of ``publish()``.
+    """A publisher whose ``publish()`` has a known maximum duration.
 
     The relay checks at startup that the lease is long enough for that duration.
     """

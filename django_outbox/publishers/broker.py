@@ -48,9 +48,10 @@ class Broker(Protocol):
         """Return the queues that are configured for this broker."""
 
     def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
-        """Create missing items in the broker, and compare existing ones with the settings.
+        """Create missing queues, exchanges, bindings or Kafka topics in the broker.
 
-        Raise ``BrokerUnavailable`` if the broker cannot be reached.
+        Existing ones are compared with the settings. Raise ``BrokerUnavailable`` if the broker
+        cannot be reached.
         """
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
@@ -110,7 +111,7 @@ class Bindings:
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """A way to publish messages to a single consumer."""
+    """The functions with which a replay sends messages to one consumer only."""
 
     publish: Callable[[Sequence[Message]], list[Receipt]]
     takes: Callable[[str], bool]
@@ -179,4 +180,7 @@ class Finding(Generic[Item]):
 
 
 class BrokerUnavailable(OutboxError):
-    """The connection to the broker failed or was lost. Items that were already declared remain."""
+    """The connection to the broker failed or was lost.
+
+    Queues, exchanges and Kafka topics that were created before the failure still exist.
+    """

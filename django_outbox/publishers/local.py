@@ -95,7 +95,11 @@ class LocalPublisher(InProcessPublisher):
         return Receipt(message.id, worst, reason, cause="outage")
 
     def _attempt(self, consumer: Consumer, message: Message) -> Result:
-        """Call the consumer, unless it is being skipped for this topic after repeated timeouts."""
+        """Call the consumer with the message, and return the result.
+
+        If the consumer repeatedly waited a long time for a service that is down, it is not called
+        for this topic for a while. Its last failure is returned instead.
+        """
         key, began = (consumer.name, message.topic), monotonic()
         previous = self._slow_outages.get(key)
         if previous is not None and began < previous[1]:
@@ -127,7 +131,10 @@ _PRECEDENCE = [Outcome.REJECTED, Outcome.FAILED, Outcome.POSTPONED]
 
 
 def _is_outbox_down() -> bool:
-    """Return whether the outbox's own database is down, in which case no other message can be settled either."""
+    """Return whether the database that holds the outbox is down.
+
+    In that case the relay cannot settle any other message either.
+    """
     database = database_for(outbox_alias())
     # A connection that broke has been closed by now.
     return database.connection.connection is None and not database_answers(database.alias)

@@ -61,8 +61,8 @@ def lease_problems(
 ) -> list[tuple[str, str]]:
     """Return a ``(problem, hint)`` pair for each publisher that may be too slow for the lease.
 
-    The relay can start a call of the publisher until half of the lease has passed, so the call must
-    fit into the other half.
+    The relay may call ``publish()`` at any time in the first half of the lease, so ``publish()``
+    must not take longer than half of the lease.
     """
     found = []
     for alias, publisher in publishers.items():

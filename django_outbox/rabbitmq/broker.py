@@ -67,7 +67,11 @@ class RabbitMQBroker(Broker):
         return declare(topology(self.alias), connection, dry_run=dry_run)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """Return the bindings from the settings, or from the management API if it is to be asked."""
+        """Return which queues receive which topics.
+
+        The bindings come from RabbitMQ's management API if ``ask_broker`` is true and the API's URL
+        is configured. Otherwise they come from the settings.
+        """
         planned, caveat = topology(self.alias), ""
         if ask_broker and planned.management_url:
             bindings = read_bindings(planned.management_url, configured_connection(self.alias))
@@ -143,7 +147,7 @@ class RabbitMQBroker(Broker):
 
 
 def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> dict[str, str]:
-    """Return an explanation for each published topic that no queue is bound for."""
+    """Return an explanation for each published topic that reaches no queue."""
     found = {}
     for topic, alias in published.items():
         options = outbox_settings().publishers[alias].options

@@ -243,7 +243,7 @@ class QueueConsumer(Receiver[Delivery]):
         self._read_ahead.clear()
 
     def _catch_up(self) -> None:
-        """Retry the copies and the paused partitions whose delay has expired."""
+        """Resend unconfirmed retries and dead letters, and resume paused partitions, when due."""
         self._republisher.try_again()
         if self.waiting:
             self.resume_due_lanes()
@@ -251,8 +251,8 @@ class QueueConsumer(Receiver[Delivery]):
     def should_continue(self) -> bool:
         """Return False if the consumer must stop, reconnect or change its prefetch limit.
 
-        The result stays False until the next subscription. Otherwise later deliveries would
-        overtake the skipped ones.
+        The caller then skips its remaining deliveries. The result stays False until the consumer
+        subscribes again, because later deliveries would otherwise overtake the skipped ones.
         """
         subscription = self._subscription
         if self._prefetch.needs_resize(subscription.unacked):

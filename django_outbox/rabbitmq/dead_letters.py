@@ -294,7 +294,10 @@ def _lock_queue(broker: AskingConnection, queue: str) -> None:
 
 
 def _wait_for_return(broker: AskingConnection, queue: str, visit: Visit) -> None:
-    """Wait until the kept dead letters are back in the queue, so the next reader sees them all."""
+    """Wait until RabbitMQ has returned the dead letters that were only read to their queue.
+
+    Otherwise the next reader could miss some of them.
+    """
     until = monotonic() + _RETURN_TIMEOUT
     kept = visit.total - visit.requeued - visit.discarded
     # The completed work must still be reported if this fails.

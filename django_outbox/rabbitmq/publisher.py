@@ -618,11 +618,12 @@ def bisect_rejected(
     attempt: Callable[[Sequence[Outgoing]], PendingConfirms],
     has_time: Callable[[], bool],
 ) -> list[Receipt]:
-    """Find the messages that close the channel by resending the batch in ever smaller halves.
+    """Find the messages that make RabbitMQ close the channel.
 
-    A failed attempt is counted only for a message that closes the channel when it is sent alone.
-    ``attempt`` must send messages on a private channel and wait for the result. Messages that
-    cannot be tried in time are reported as not sent.
+    The batch is split in half and resent, repeatedly. A failed attempt is counted only for a
+    message that closes the channel when it is sent alone. ``attempt`` must send messages on a
+    private channel and wait for the result. Messages that cannot be tried in time are reported as
+    not sent.
     """
     receipts: list[Receipt] = []
     parts = deque([rejected])

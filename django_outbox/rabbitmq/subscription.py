@@ -148,7 +148,9 @@ class Subscription(Connection):
 
     @property
     def was_receiving(self) -> bool:
-        """Whether all checks passed and the broker accepted the subscription."""
+        """Whether the needed exchanges and queues were found and RabbitMQ accepted the
+        subscription.
+        """
         return self._has_begun.is_set()
 
     @property

@@ -245,12 +245,15 @@ _ANY: Final = "any-with-x"
 
 
 def _by_bucket(entrance: str, partitions: int) -> str:
-    """Return the name of the exchange that routes buckets to this number of partitions."""
+    """Return the name of the exchange that chooses a partition from a message's bucket header.
+
+    The bucket is computed from the aggregate id. Each number of partitions has its own exchange.
+    """
     return f"{entrance}.{partitions}"
 
 
 def _by_hash(entrance: str) -> str:
-    """Return the name of the exchange that routes messages without a bucket header."""
+    """Return the name of the exchange that chooses a partition if there is no bucket header."""
     return f"{entrance}.hash"
 
 
@@ -504,11 +507,12 @@ _WHY_KEPT: Final = (
 
 
 def _is_hashed_and_in_use(queue: WorkQueue, broker: AskingConnection) -> bool:
-    """Return whether the queue uses an earlier release's hash routing and is currently in use.
+    """Return whether the queue is in use and still partitioned by the consistent hash exchange.
 
-    Switching to buckets moves most aggregates to another partition, where a new event could
-    overtake one that is waiting or being handled. RabbitMQ does not report unacknowledged messages,
-    so a partition also counts as in use if it has a consumer.
+    Earlier releases created queues that way. Switching such a queue to routing by bucket header
+    moves most aggregates to another partition, where a new event could overtake one that is waiting
+    or being handled. RabbitMQ does not report unacknowledged messages, so a partition also counts
+    as in use if it has a consumer.
     """
     entrance, _ = queue.entrance
     if broker.declare(_hash(entrance), passive=True):
