@@ -48,7 +48,10 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
 
 
 def _can_run_tasks(route: Route) -> bool:
-    """Return False if the route cannot lead to the tasks' consumer. W018 inspects existing queues."""
+    """Return False if messages on this route cannot reach the consumer that runs Django tasks.
+
+    For a broker, this tests only that some queue is configured. Check W018 inspects the queues.
+    """
     settings = outbox_settings()
     publisher = settings.publishers[route.publisher]
     if publisher.backend.endswith(_BROKERS):

@@ -44,7 +44,10 @@ def check_typed_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_index_tags(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Warn if stored messages were indexed with other options than their event type has now."""
+    """Warn if an event type's ``index_by`` or ``index_normalisers`` differ from stored messages.
+
+    A search for a person misses the messages that were indexed with the earlier options.
+    """
     if not databases or not any(each.index_by for each in all_event_types()):
         return []
     alias, stale = outbox_alias(), []

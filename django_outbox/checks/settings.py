@@ -197,7 +197,8 @@ def check_consumers(**kwargs: Any) -> list[CheckMessage]:
 def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that the topic of each registered event type has a route.
 
-    If all publishers are local, also check the topics that consumers handle.
+    If events go directly to this project's consumers, without a broker, also check the topics that
+    those consumers handle. Topic patterns with wildcards are not checked.
     """
     settings = outbox_settings()
     # If there is a broker, other services may publish the topics that this project consumes.

@@ -58,13 +58,14 @@ def alias_for(model: type[Model]) -> str:
 def serving(alias: str) -> AbstractContextManager[object]:
     """Return a context manager for work on the outbox in this database, such as running its relay.
 
-    If the outbox belongs to one tenant, that tenant is active inside. If tenants share the outbox,
-    none is, so that a message without a tenant does not run in the caller's tenant.
+    If the outbox belongs to one tenant, that tenant is active inside the block. If tenants share
+    the outbox, no tenant is active, so that a message without a tenant does not run in the caller's
+    tenant.
 
-    Without ``OUTBOX_TENANTS``, an outbox in another database than the routers name now was written
-    while they chose that database. The tables that they keep beside the outbox, above all the inbox,
-    are then used in that database too. A second alias of the same database changes nothing, because
-    the inbox has to use the same connection as the handlers.
+    If ``OUTBOX_TENANTS`` is not set, the database routers may currently choose a different database
+    for the outbox than ``alias``. Inside the block, ``alias`` then replaces their choice for this
+    package's tables, such as the inbox. Nothing is replaced if both aliases lead to the same
+    database, because the inbox has to use the same connection as the handlers.
     """
     hook, routed = configured(), outbox_alias()
     if hook is None:

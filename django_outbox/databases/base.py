@@ -277,8 +277,8 @@ class Database(ABC):
     def capture(self, row_ids: Sequence[int]) -> None:
         """Make Debezium see these messages, which the caller's transaction has just inserted.
 
-        If the retention of published messages is 0, the rows are deleted in the same transaction,
-        because Debezium needs only the log.
+        If the retention period of published messages is 0, the rows are deleted in the same
+        transaction, because Debezium reads only the database's change log.
         """
         if self.copies_captured:
             self._copy(row_ids)
@@ -479,7 +479,7 @@ class Database(ABC):
         return float(rows[0][0]) if rows else None
 
     def _read_queue(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
-        """Run a query that contains the claim's rule, and return its rows."""
+        """Run a query that searches for claimable messages, and return its rows."""
         with self.connection.cursor() as cursor:
             cursor.execute(sql, params)
             rows: Sequence[Sequence[Any]] = cursor.fetchall()
@@ -488,7 +488,10 @@ class Database(ABC):
     def _claiming(
         self, sql: str, limits: Limits, *, only_due: bool = True, **words: object
     ) -> Fragment:
-        """Fill the claim's rule into a statement. Return the SQL and the rule's parameters."""
+        """Insert the conditions for claimable messages into the template ``sql``.
+
+        Return the SQL and the parameters of those conditions.
+        """
         dialect = self.dialect
         due = f"available_at <= {dialect.now} AND " if only_due else ""
         if self.supports_due_since and limits.due_since is not None:
@@ -515,7 +518,10 @@ class Database(ABC):
     def grouped(
         self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, most: int
     ) -> list[Group]:
-        """Return the largest groups of the rows, each with its minimum of the column ``oldest``."""
+        """Group the rows by the columns in ``by``, and return the ``most`` largest groups.
+
+        Each group includes its minimum value of the column ``oldest``.
+        """
         return bounded.grouped(self.connection, rows, by, oldest, most)
 
     def search(
@@ -527,7 +533,7 @@ class Database(ABC):
         newest_first: bool,
         most: int | None,
     ) -> list[tuple[Any, ...]]:
-        """Return the messages that are in one of the ``parts`` and match the filters of ``wanted``.
+        """Return the messages that are in any queryset of ``parts`` and match ``wanted``.
 
         Each result has the id, the status, the topic, the start of the last error, and whether the
         message is in flight.
@@ -655,7 +661,7 @@ class Database(ABC):
         """Tell relays that the open transaction is about to lock a pending, ordered message.
 
         Until the transaction ends, a claim that skips a locked message also skips the later
-        messages of its aggregate. Other aggregates are not affected.
+        messages of the same aggregate. Other aggregates are not affected.
         """
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:  # noqa: B027 - most need not be told

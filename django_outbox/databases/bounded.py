@@ -1,7 +1,7 @@
 """Counts, groupings, searches and estimates that read a limited number of rows.
 
-The functions take sliced querysets that an index can answer. The slice limits how many rows are
-read, however large the table is.
+The functions take sliced querysets that the database can evaluate with an index. The slice limits
+how many rows are read, however large the table is.
 """
 
 from __future__ import annotations

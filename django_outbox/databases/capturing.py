@@ -40,13 +40,19 @@ class Requirement:
 
 
 def connector_name(alias: str) -> str:
-    """Return the name of this database's connector and slot. Each database of a server gets a different one."""
+    """Return the name of this database's Debezium connector and replication slot.
+
+    The name is derived from the database's name, so that databases on one server do not share it.
+    """
     slug = re.sub(r"[^a-z0-9]+", "_", str(connections[alias].settings_dict["NAME"] or "").lower())
     return f"django_outbox_{slug}"[:63]
 
 
 def heartbeat_topic(alias: str) -> str:
-    """Return the Kafka topic of the connector's heartbeats. The connector blocks while it is missing."""
+    """Return the Kafka topic to which the Debezium connector sends its heartbeats.
+
+    The connector blocks while this topic does not exist.
+    """
     return f"__debezium-heartbeat.{connector_name(alias)}"
 
 
@@ -86,7 +92,10 @@ class Log(ABC):
 
     @abstractmethod
     def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
-        """Ask the server for all that Debezium needs, and wait up to ``wait`` seconds for it to make progress."""
+        """Check that the database server meets each of Debezium's requirements.
+
+        ``wait`` is the maximum number of seconds to wait for the connector to make progress.
+        """
 
     def _setting(self, name: str) -> str:
         return str(self.connection.settings_dict[name] or "")
@@ -246,9 +255,11 @@ class WriteAheadLog(Log):
         )
 
     def _progress(self, wait: float) -> Requirement:
-        """Wait for the slot to advance. A connector that cannot publish stays connected, so its slot is active.
+        """Wait up to ``wait`` seconds for the replication slot to advance, and return the result.
 
-        Heartbeats make a healthy connector advance even while nothing is enqueued.
+        An active slot is not enough, because a connector that cannot publish stays connected. A
+        healthy connector advances the slot even while nothing is enqueued, because it sends
+        heartbeats.
         """
         stuck = Requirement(
             f"The slot {self.name} has not advanced in {wait:g} s, although a connector is attached to it.",

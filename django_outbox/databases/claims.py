@@ -217,10 +217,11 @@ AND ({{table}}.attempts = 0 OR (other.unroutable_since IS NULL) = ({{table}}.unr
 
 @lru_cache(maxsize=256)
 def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> ClaimRule:
-    """Return the rule for rows that match the limits, are not leased and are not blocked.
+    """Return the SQL that selects the rows that match the limits and are not leased or blocked.
 
-    ``due`` contains conditions on ``available_at``, each followed by AND. If it has a parameter,
-    ``DUE_SINCE`` takes its place among the parameters, so that the rule can be cached.
+    ``due`` contains SQL conditions on ``available_at``, each followed by AND. If ``due`` has a
+    parameter, the returned parameters contain the placeholder ``DUE_SINCE`` instead of its value,
+    so that the result can be cached.
     """
     condition = f"{due}(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
     params: tuple[Any, ...] = (DUE_SINCE,) * due.count("%s")
@@ -266,7 +267,7 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
 
 
 def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
-    """Return an expression that decides from a row's own aggregate whether the row may be claimed."""
+    """Return SQL that decides whether a row may be claimed by searching the rows of its aggregate."""
     loose, params = selected(limits.unordered, dialect)
     dead, dead_params = selected(limits.blocking, dialect)
     is_blocking = (dead, dead_params) != NOTHING

@@ -1,8 +1,9 @@
-"""Every use of a private API of Django's SQL backends and query compiler by the outbox and the inbox.
+"""All uses of private APIs of Django's SQL backends and query compiler in the outbox and inbox.
 
-Each use has a canary in tests/integration/databases/test_compat.py, which fails when a new release changes what
-this module relies on. Django's interface for database backends (``connection.features``, ``connection.ops`` and the
-methods of ``BaseDatabaseWrapper``) is used directly.
+Each use has a test in tests/integration/databases/test_compat.py, which fails when a new release
+changes what this module relies on. Django's interface for database backends
+(``connection.features``, ``connection.ops`` and the methods of ``BaseDatabaseWrapper``) is used
+directly.
 """
 
 from __future__ import annotations
@@ -153,13 +154,16 @@ def is_read_committed(connection: Any) -> bool:
 
 
 def table_deleted_by_id(sql: str, params: Sequence[Any]) -> str | None:
-    """Return the quoted table if this is the ORM's DELETE of a list of integer ids, or else None."""
+    """Return the quoted table name if ``sql`` is an ORM DELETE by integer ids, or else None."""
     found = _DELETE_BY_ID.fullmatch(sql)
     return found[1] if found and all(isinstance(each, int) for each in params) else None
 
 
 def with_index_hint(sql: str, table: str, hint: str) -> str:
-    """Add the hint if this is the ORM's UPDATE of the quoted table. Return other statements unchanged."""
+    """Return ``sql`` with the index hint added if it is an ORM UPDATE of ``table``.
+
+    ``table`` is already quoted. Other statements are returned unchanged.
+    """
     return sql.replace(f"UPDATE {table} SET ", f"UPDATE {table} {hint} SET ", 1)
 
 

@@ -84,8 +84,8 @@ def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection goes directly to PostgreSQL, without a connection pooler.
 
     Only a direct connection can keep session state. A pooler gives the session to other clients
-    between transactions, with all its settings, locks and prepared statements. A pooler is detected
-    because it reports a different process id to the driver than the server does.
+    between transactions, with all its settings, locks and prepared statements. With a pooler, the
+    process id that the driver received differs from the one that the server reports.
     """
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")

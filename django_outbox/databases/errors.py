@@ -93,9 +93,10 @@ def lost_connection(error: BaseException) -> bool:
 
 
 def is_write_conflict(error: BaseException) -> bool:
-    """Return whether MongoDB refused a write because of another transaction, however the error was wrapped.
+    """Return whether the error, or one of its causes, is a MongoDB write conflict.
 
-    Other databases wait in this situation. The transaction of a killed process stays open for a minute or more.
+    MongoDB refuses to write a document that another open transaction has written, whereas other
+    databases wait. The transaction of a killed process stays open for a minute or more.
     """
     return any(_mongodb_code(each) in _MONGODB_CONFLICT_CODES for each in _chain(error))
 

@@ -1,9 +1,9 @@
 """The outbox's database operations on MySQL and MariaDB.
 
 These databases have no UPDATE … RETURNING, so a claim needs several statements. It reads the
-candidates without locking them, and then locks and updates them by primary key. GET_LOCK lets only
-one relay claim at a time. The lock is taken before the transaction begins, so that the transaction
-sees what the previous claim committed.
+claimable rows without locking them, and then locks and updates them by primary key. GET_LOCK lets
+only one relay claim at a time. The lock is taken before the transaction begins, so that the
+transaction sees what the previous claim committed.
 """
 
 from __future__ import annotations
@@ -354,7 +354,7 @@ class MySQL(Database):
         return found
 
     def _lock(self, cursor: CursorWrapper, candidates: _Candidates) -> list[int]:
-        """Lock the candidate rows, and return the ids of the rows that can be claimed.
+        """Lock the rows that ``_candidates()`` found, and return the ids of those that can be claimed.
 
         Skip the rows that another transaction has locked, and the later rows of their aggregates.
         Such locks are common, because InnoDB briefly locks every row that a writing statement

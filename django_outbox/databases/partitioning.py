@@ -129,7 +129,8 @@ class Partitions:
     def make_leaf(self, cursor: CursorWrapper, name: str, *, like: str) -> None:
         """Create a table that can be attached as a partition.
 
-        It gets its own keys, and the storage parameters and owner of the table ``like``.
+        The new table gets its own key constraints. Its storage parameters and owner are copied from
+        the table named by ``like``.
         """
         leaf = self._quoted(name)
         cursor.execute(_LIKE.format(leaf=leaf, table=self._table))

@@ -71,7 +71,7 @@ class PreparedStatements:
         return [command for sql in statements for command in session.commands(sql)]
 
     def mark_prepared(self, connection: Any) -> None:
-        """Record that the last commands succeeded, so their statements are now prepared."""
+        """Record that the statements of the last ``commands()`` call are now prepared."""
         session = self._sessions[connection]
         session.known |= session.new
         session.new.clear()

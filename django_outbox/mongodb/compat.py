@@ -1,8 +1,9 @@
-"""Every use of a private API of django-mongodb-backend, and of Django's query compiler on MongoDB.
+"""All uses of private APIs of django-mongodb-backend and of Django's query compiler on MongoDB.
 
-The backend has no hooks for transaction options, generated fields or collections that no migration creates, and no
-public way to turn a queryset into a pipeline. Each use has a canary in tests/integration/databases/test_compat.py,
-which fails when a new release changes what this module relies on.
+The backend has no hooks for transaction options, generated fields or collections that no migration
+creates, and no public way to turn a queryset into a pipeline. Each use has a test in
+tests/integration/databases/test_compat.py, which fails when a new release changes what this module
+relies on.
 """
 
 from __future__ import annotations

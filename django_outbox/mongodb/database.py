@@ -544,9 +544,9 @@ _PROCESSED = ("topic", "aggregate_type", "aggregate_id", "sequence")
 
 
 def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str) -> UpdateOne:
-    """Return an operation that inserts a document unless one with the same key exists.
+    """Return an operation that inserts a document unless one matches the filter ``key``.
 
-    An existing document is not changed. The new document gets a random id, because these documents
+    An existing document keeps its values. A new document gets a random id, because these documents
     are never ordered by id.
     """
     new = {"$literal": {"id": random.getrandbits(63), **values}}

@@ -41,9 +41,10 @@ def install() -> None:
 
 
 def _get_collection(connection: Any, get: Callable[..., Any], name: str, **options: Any) -> Any:
-    """Read our collections from the primary and write them durably, also outside a transaction.
+    """Return a collection, with safe read and write options if it belongs to this package.
 
-    A secondary may lag, so it would show a message as pending that is published, or miss a reservation.
+    Reads go to the primary and writes survive a failover, even outside a transaction. A secondary
+    may lag, so it could, for example, show a published message as pending.
     """
     if name in _collection_names():
         options.setdefault("read_preference", ReadPreference.PRIMARY)
@@ -52,7 +53,10 @@ def _get_collection(connection: Any, get: Callable[..., Any], name: str, **optio
 
 
 def _insert(compiler: Any, insert: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Raise Django's errors for our collections. The backend lets pymongo's through if a failover interrupts."""
+    """Run the insert, and convert pymongo's errors to Django's for this package's collections.
+
+    django-mongodb-backend does not convert the error if a failover interrupts an insert.
+    """
     __traceback_hide__ = True
     is_ours = compat.inserted_table(compiler) in _collection_names()
     with database_errors() if is_ours else nullcontext():
@@ -86,7 +90,10 @@ def make_collections(sender: AppConfig, using: str, **kwargs: Any) -> None:
 def _models_with_collections(
     introspection: Any, migratable: Callable[[Any], Iterable[type[Model]]]
 ) -> Iterator[type[Model]]:
-    """Yield the models that ``flush`` empties. Django would skip ours, because no migration creates them."""
+    """Yield the models whose collections ``flush`` empties, including this package's models.
+
+    Django would skip this package's models, because no migration creates their collections.
+    """
     yield from migratable(introspection)
     for config in apps.get_app_configs():
         if config.name in APPS:
@@ -118,21 +125,22 @@ def _index(model: Any, name: str, fields: Any, *, unique: bool = False) -> Index
 
 
 class Numbers(NamedTuple):
-    """The first id of a range of consecutive new message ids, and the server's current time."""
+    """The first of a range of consecutive ids for new outbox rows, and the server's current time."""
 
     first: int
     now: datetime
 
 
 def take_numbers(connection: Any, count: int) -> Numbers:
-    """Reserve ``count`` consecutive message ids.
+    """Reserve ``count`` consecutive integer ids for new outbox rows.
 
     The ids are reserved outside the open transaction, so that transactions do not conflict over the
     counter. Ids increase like those of a SQL sequence. A transaction that has seen a committed
     change therefore gets higher ids than the events of that change.
 
     The counter never falls behind the cluster's clock in microseconds. After a crash, the new
-    primary may not know the latest ids, but its clock is seconds ahead, so it does not reuse them.
+    primary may not know the latest ids, but it does not reuse them, because the clock has advanced
+    by seconds.
     """
     clock = {"$multiply": [{"$tsSecond": "$$CLUSTER_TIME"}, 1_000_000]}
     last = {"$add": [{"$max": ["$last", clock]}, count]}

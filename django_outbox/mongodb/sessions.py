@@ -1,4 +1,8 @@
-"""Transactions of django-mongodb-backend: their options, failed commits, and pymongo's errors as Django's."""
+"""Adapt the transactions of django-mongodb-backend to the needs of the outbox.
+
+This module sets transaction options, handles failed commits, and converts pymongo's errors to
+Django's.
+"""
 
 from __future__ import annotations
 
@@ -97,10 +101,11 @@ def _start_transaction(connection: Any, start: Callable[[Any], None]) -> None:
 
 
 def _commit(connection: Any, commit: Callable[[Any], None]) -> None:
-    """Commit, repeat the commit while its result is unknown, and end the session if it fails.
+    """Commit the transaction, and repeat the commit while its result is unknown.
 
-    Repeating a commit is safe: the server applies it once. The backend keeps the session of a failed commit, so
-    every later ``atomic()`` of the thread would write without a transaction.
+    Repeating a commit is safe, because the server applies it only once. If the commit fails, end
+    the session. The backend would otherwise keep the session, and every later ``atomic()`` block in
+    this thread would write without a transaction.
     """
     session, deadline = compat.session_of(connection), monotonic() + _COMMIT_SECONDS
     for attempt in range(1, _COMMIT_ATTEMPTS + 1):

@@ -56,7 +56,7 @@ class Probe:
 
 
 class Breakers:
-    """Tracks which of the routed brokers are down. Only the relay's own thread may use it."""
+    """Tracks which publishers' brokers are down. Only the relay's own thread may use this class."""
 
     def __init__(self, routes: Routes, publishers: Mapping[str, Publisher], cap: timedelta) -> None:
         self.outages: dict[str, Outage] = {}
@@ -67,8 +67,9 @@ class Breakers:
         self._probes: dict[str, Probe] = {}
 
     def reachable(self, full: Collection[str] = ()) -> TopicSelection:
-        """Return the topics whose broker is not known to be down and whose publisher is not
-        ``full``.
+        """Return the topics whose broker is not known to be down and whose publisher has capacity.
+
+        ``full`` names the publishers that cannot take another batch.
         """
         ready = self._breakers.keys() - self.outages.keys() - set(full)
         if len(ready) == len(self._breakers):

@@ -179,7 +179,7 @@ class LivenessFile(_MarkerFile):
     _next_touch = 0.0
 
     def __call__(self, condition: Condition | None = None) -> None:
-        """Update the file at most once per ``TOUCH_INTERVAL``, whatever the condition is."""
+        """Update the file at most once per ``TOUCH_INTERVAL``, whatever the relay's state is."""
         if monotonic() >= self._next_touch:
             self._next_touch = monotonic() + TOUCH_INTERVAL
             self.touch()

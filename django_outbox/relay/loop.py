@@ -217,7 +217,10 @@ class Relay:
         self._heartbeat.beat(self.totals, self._breakers.outages, stopped=True)
 
     def _turn(self) -> bool:
-        """Claim one batch and settle one batch. Return False if nothing is due or in flight."""
+        """Claim at most one batch and settle at most one batch.
+
+        Return False if nothing was claimed and no batch was in flight.
+        """
         self._may_find_more |= self._unroutable.make_due()
         # Settle only one batch between two claims. Receipts of several batches often arrive
         # together, and the broker would be idle while all of them are settled.
@@ -273,7 +276,11 @@ class Relay:
         return self._blocked_claims % BLOCKED_CLAIM_INTERVAL == 0
 
     def _claim(self) -> bool:
-        """Claim a batch and pass it to its publishers. Return False if nothing was due."""
+        """Claim a batch and pass it to its publishers. Return whether a batch was claimed.
+
+        The result is False if no message can be claimed now. It is also False if no publisher can
+        take messages, because each one's broker is down or it has too many batches in flight.
+        """
         began = monotonic()
         limits = self._limits_now(self._in_flight.full_publishers)
         if limits.reachable.is_nothing:
@@ -310,9 +317,10 @@ class Relay:
         self._in_flight.publish_inline()
 
     def _publish_with_suspects(self, batch: Batch) -> None:
-        """Publish the other rows first, then each suspect row while nothing else is in flight.
+        """Publish the batch's ordinary rows, then each suspect row while nothing else is in flight.
 
-        If the process dies again, it is then known which message was being published.
+        A row is *suspect* if a relay died or lost its lease while it held the row. Publishing such
+        a row alone shows which message was being published if the process dies again.
         """
         suspects: list[Claimed] = []
         others: list[Claimed] = []
@@ -345,7 +353,7 @@ class Relay:
             self._report_condition()
 
     def _move_cursor(self, batch: Batch | None, began: float) -> None:
-        """After a slow claim, make the next claims start where it ended."""
+        """After a slow claim, make the next claims start at the due time that this claim reached."""
         now = monotonic()
         if not self._moves_cursor or not self._cursor.record_claim(len(batch or ()), began, now):
             return
@@ -392,7 +400,10 @@ class Relay:
                 self._settle(each)
 
     def _settle_next(self, wait: float) -> bool:
-        """Wait up to ``wait`` seconds for a finished batch and settle it. Return whether one came."""
+        """Wait up to ``wait`` seconds for a publisher to finish a batch, and settle that batch.
+
+        Return False if no batch finished in time.
+        """
         finished = self._in_flight.next_finished(wait)
         if finished is not None:
             self._settle(finished)
@@ -471,7 +482,10 @@ class Relay:
         self._watcher(Condition(database_answers, brokers_down, is_stopping))
 
     def _beat_in_background(self) -> None:
-        """Send heartbeats from the lease thread while a handler blocks the relay's thread."""
+        """Write a heartbeat while a handler blocks the relay's own thread.
+
+        The background thread that extends the leases calls this method.
+        """
         self._report_condition()
         self._heartbeat.beat_in_background()
 

@@ -44,7 +44,11 @@ _thread = _Thread()
 
 
 def _publish(alias: str, ids: tuple[int, int]) -> None:
-    """Publish all due messages, unless those in this id range were already sent or cancelled."""
+    """Publish all due messages if one of the newly enqueued messages is still waiting.
+
+    ``ids`` contains the first and last row id of the new messages. Nothing is published if each of
+    them has already been attempted or cancelled.
+    """
     # If a consumer enqueues a message during publishing, the running relay will publish it too.
     if _thread.is_publishing:
         return

@@ -48,7 +48,7 @@ class Breaker:
         return self.opened_at is not None
 
     def trip(self, now: float, began: float) -> bool:
-        """Record that a call that started at ``began`` found the broker down.
+        """Record that publishing, which started at the time ``began``, found the broker down.
 
         Return True if this opened the circuit breaker.
         """
@@ -67,7 +67,8 @@ class Breaker:
     def probed(self, answered: bool, now: float) -> timedelta | None:
         """Record the result of a probe, and close the circuit breaker if the broker answered.
 
-        Return how long the circuit breaker was open if this closed it, or otherwise None.
+        If the circuit breaker closes, return the duration for which it was open. Otherwise return
+        None.
         """
         if self.opened_at is None:
             return None
@@ -210,7 +211,8 @@ class BatchSize:
 class Postponements:
     """Detects that only postponed rows are left, so that ``drain()`` can return.
 
-    Postponed rows never run out of attempts, so ``drain()`` would otherwise retry them forever.
+    A row is postponed if it is retried later without counting the attempt. Such rows never run out
+    of attempts, so ``drain()`` would otherwise retry them forever.
     """
 
     are_repeating: bool = False
@@ -307,7 +309,12 @@ def settlements(
 
 
 def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
-    """Subtract the row's uncounted attempt, or keep the row suspect if it was not sent alone."""
+    """Adjust the settlement of a row that has an uncounted attempt or is suspect.
+
+    If the row is retried or marked as dead, the uncounted attempt is subtracted. A row is suspect
+    if a relay died or lost its lease while it held the row. If a suspect row is released before it
+    was published alone, it stays suspect.
+    """
     if isinstance(decided, Retry | Dead):
         return replace(decided, refund=decided.refund + claimed.uncounted)
     if isinstance(decided, Released) and not claimed.uncounted:
@@ -337,10 +344,9 @@ def settlement(
 def _postponed(
     claimed: Claimed, receipt: Receipt, policy: RetryPolicy, longest: timedelta, rng: random.Random
 ) -> Retry:
-    """Return a retry that does not count as an attempt.
+    """Return a settlement that retries the message later without counting this attempt.
 
-    It uses the delay that the receipt requests, or otherwise a delay that grows with the message's
-    age.
+    The delay is the one that the receipt requests, or otherwise grows with the message's age.
     """
     message = claimed.message
     if receipt.delay is not None:

@@ -151,7 +151,7 @@ _BUSY_TIME, _BUSY_INTERVAL = 1.0, 0.01
 
 
 class Wakeup:
-    """Puts an idle relay to sleep until the next poll, a due or new row, or a stop request.
+    """Puts an idle relay to sleep until it is time to poll, there is work, or a stop is requested.
 
     While nothing is due, the time between polls grows from the shorter to the longer value of
     ``poll_interval``.

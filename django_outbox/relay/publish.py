@@ -108,7 +108,11 @@ class InFlightBatches:
         return {alias for alias, count in self.publishers.items() if count >= DEPTH}
 
     def send(self, batch: Batch) -> None:
-        """Split the batch by publisher and hand the parts to worker threads, or to ``publish_inline``."""
+        """Split the batch by publisher, and hand each part to a worker thread.
+
+        A part is kept for ``publish_inline()`` instead if it has no route or its publisher does not
+        support concurrent publishing.
+        """
         parts: dict[str | None, list[Claimed]] = {}
         for each in batch.claimed:
             route = self._routes.route_for(each.message.topic)
@@ -133,7 +137,10 @@ class InFlightBatches:
 
     @contextmanager
     def holding(self, batch: Batch) -> Iterator[InFlightBatch]:
-        """Keep rows that are not sent yet. Like other waiting rows, they are released if a handler takes long."""
+        """Keep the leases of claimed rows that wait to be published while the ``with`` block runs.
+
+        If a slow handler blocks the relay's thread, the rows are released to other relays.
+        """
         held = InFlightBatch(None, batch, waiting={each.row_id for each in batch.claimed})
         self._held.append(held)
         try:

@@ -162,9 +162,12 @@ def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> N
 
 
 def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | None:
-    """Record that a suspect row is about to be published alone, so that another crash counts against it.
+    """Record that a suspect row is about to be published alone.
 
-    Returns a batch of only this row, or None if its lease is lost.
+    A row is suspect if a relay died or lost its lease while it held the row. If the relay crashes
+    again now, the crash counts as an attempt of this row.
+
+    Return a batch that contains only this row, or None if the row's lease was lost.
     """
     rows = OutboxMessage.objects.using(database.alias)
 

@@ -71,7 +71,7 @@ class TracingObserver(Observer):
     def headers_for(
         self, topic: str, message_id: UUID, given: Mapping[str, HeaderValue]
     ) -> Mapping[str, str]:
-        """Record a create span and return the headers that carry its context.
+        """Record a ``create`` span, and return the headers that carry its trace context.
 
         If the caller supplied a ``traceparent`` header, record nothing and return no headers.
         """
@@ -87,7 +87,7 @@ class TracingObserver(Observer):
 
     @contextmanager
     def publishing(self, publishing: Publishing) -> Iterator[None]:
-        """Wrap the publisher's call in send spans, and add their context to the messages."""
+        """Record ``send`` spans around publishing, and add their trace context to the messages."""
         messages, sent = publishing.messages, list[Message]()
         with ExitStack() as stack:
             for start in range(0, len(messages), LINKS_PER_SPAN):
@@ -168,7 +168,10 @@ def _about(topic: str, message_id: UUID) -> dict[str, str]:
 
 
 def _about_all(messages: Sequence[Message]) -> dict[str, str | int]:
-    """Return the span attributes that all messages share. The links carry the other attributes."""
+    """Return the span attributes that have the same value for all the messages.
+
+    The attributes that differ are set on the span's links to the individual messages.
+    """
     if len(messages) == 1:
         return dict(_about(messages[0].topic, messages[0].id))
     found: dict[str, str | int] = {"messaging.batch.message_count": len(messages)}
@@ -215,7 +218,7 @@ def _links(message: Message, *names: str) -> Iterator[Link]:
 
 
 def _parent_of(messages: Sequence[Message]) -> Context | None:
-    """Return the create span's context to use as the parent of a process span.
+    """Return the trace context of the ``create`` span, as the parent for a ``process`` span.
 
     Return None if there are several messages or if another span is already active.
     """

@@ -190,7 +190,7 @@ class ProcessMetrics:
 
 
 class _MetricsObserver(Observer):
-    """Times publishers and consumers, and counts task calls that bypass the outbox."""
+    """Times publishers and consumers, and counts task messages that bypass the outbox."""
 
     def __init__(self, metrics: ProcessMetrics) -> None:
         self._metrics = metrics
