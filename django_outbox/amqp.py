@@ -117,7 +117,11 @@ class ReceivedProperties(Protocol):
 
 
 def bucket_of(aggregate_id: str) -> str:
-    """Return the name of the bucket header for an aggregate id or a Celery order key."""
+    """Return the name of the header that assigns a message to a bucket, for routing to a queue.
+
+    The bucket is derived from an aggregate id or a Celery order key, so messages with the same
+    value are in the same bucket.
+    """
     return BUCKETS[crc32(aggregate_id.encode(errors="replace")) % len(BUCKETS)]
 
 

@@ -80,7 +80,8 @@ class Claimed:
     def charged(self) -> int:
         """Return the number of attempts that count towards ``MAX_ATTEMPTS``.
 
-        An unroutable row has one extra attempt, which only keeps its position in its aggregate.
+        The ``attempts`` of an unroutable row include one that does not count. It only makes the row
+        keep blocking later messages of its aggregate.
         """
         return self.attempts if self.unroutable_for is None else self.attempts - 1
 

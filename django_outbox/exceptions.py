@@ -1,7 +1,8 @@
 """The exceptions of django_outbox. Each cause has its own class.
 
-An error message names the setting, field or topic that is wrong and says how to fix it. It never
-contains a value from a payload.
+An error message names the setting, field or topic that is wrong and says how to fix it. This
+package never puts a value from a payload into it. The exceptions that your own code raises, such as
+``RejectMessage``, contain the text that you pass.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ class RefusedMessage(OutboxError):
 
 
 class UnknownTopic(RefusedMessage):
-    """No event type is registered for the class, or for the topic under ``REQUIRE_EVENT_TYPES``."""
+    """The payload's class, or the topic, is not registered as an event type.
+
+    An unregistered topic is an error only if ``REQUIRE_EVENT_TYPES`` is true.
+    """
 
 
 class NoRoute(RefusedMessage):
@@ -110,7 +114,7 @@ class InvalidSchedule(RefusedMessage):
 
 
 class InvalidKey(RefusedMessage):
-    """The key is not a ``Replace`` or a ``Unique``, or the message cannot have a key."""
+    """The ``key`` argument is not a ``Replace`` or a ``Unique``, or is unsupported for this message."""
 
 
 class MessageTooLarge(RefusedMessage):
@@ -205,7 +209,7 @@ class PostponeMessage(OutboxError):
 
 
 class MessageInProgress(PostponeMessage):
-    """Another worker's open transaction holds this message, or another one of its aggregate.
+    """Another worker is still processing this message, or another message of the same aggregate.
 
     This worker waited for a few seconds. It did not call the handler, and no attempt is counted.
     The message is redelivered later, when the other transaction has probably ended.
@@ -242,11 +246,11 @@ class UnsendableMessage(OutboxError):
 
 
 class InTransaction(OutboxError):
-    """Code that commits a reservation was called inside a transaction. Nothing was done.
+    """``once_outside`` or an idempotent view was called inside a transaction. Nothing was done.
 
-    The reservation must be committed before the work begins. Otherwise a crash would leave no
-    record of an external request, and a repeated HTTP request would not see that the first one is
-    in progress.
+    Both must commit a row that marks the work as started before the work begins. Otherwise a crash
+    would leave no record of an external request, and a repeated HTTP request would not see that the
+    first one is in progress.
     """
 
     def __init__(self, alias: str, remedy: str) -> None:
@@ -271,8 +275,9 @@ class CallInProgress(PostponeMessage):
 class OutcomeUnknown(RejectMessage):
     """An external request was started, but its outcome is unknown, so it was not repeated.
 
-    Pass ``look_up`` to ``once_outside``. If the other system supports the Idempotency-Key header,
-    you can use ``same_key_again``.
+    To resolve this automatically, pass ``once_outside`` a ``look_up`` function that asks the other
+    system for the outcome. If that system supports the Idempotency-Key header, you can use
+    ``same_key_again`` to repeat the request.
     """
 
     def __init__(self, reason: str = "") -> None:
@@ -295,7 +300,7 @@ class ResponseNotStorable(OutboxError):
 
 
 class NoQueueOfConsumer(OutboxError):
-    """No queue is known that delivers to this consumer only. Nothing was sent."""
+    """A replay to one consumer found no queue that only this consumer reads. Nothing was sent."""
 
 
 class ReplayStopped(OutboxError):

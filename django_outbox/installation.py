@@ -1,4 +1,4 @@
-"""The one check that has to run in a project that lacks ``django_outbox`` in ``INSTALLED_APPS``."""
+"""A system check that warns if ``django_outbox`` is used but is not in ``INSTALLED_APPS``."""
 
 from __future__ import annotations
 

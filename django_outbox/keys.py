@@ -1,4 +1,7 @@
-"""The keys that can be passed to ``enqueue``, and the results of a keyed enqueue and of ``cancel``.
+"""``Replace`` and ``Unique``, the values for the ``key`` argument of ``enqueue``.
+
+They decide what happens if a message with the same name is still waiting to be sent. The module
+also defines the results of enqueuing with a key and of ``cancel``.
 
 This module can be imported before the models are loaded.
 """
@@ -47,13 +50,15 @@ class _Key:
 
 @dataclass(frozen=True, slots=True)
 class Replace(_Key):
-    """A key with which a new message replaces the message that is waiting under the same name.
+    """A ``key`` for ``enqueue`` that makes the new message replace a waiting one of the same name.
+
+    A message is waiting if it is pending and has never been attempted.
 
     :param name: Any text. All topics and tasks share the names, and each tenant has its own. Only a
         keyed hash of the name is stored.
-    :param max_wait: A ``timedelta`` or a number of seconds, counted from the first of the messages
-        that replace each other. A message is due by then at the latest, and is not replaced
-        afterwards. By default there is no limit.
+    :param max_wait: A ``timedelta`` or a number of seconds, counted from the time when the first
+        message in a series of replacements was enqueued. When that time is up, the waiting message
+        is due and can no longer be replaced. By default there is no limit.
     :raises TypeError: An argument has the wrong type.
     :raises ValueError: The name is empty, or ``max_wait`` is out of range.
     """
@@ -61,13 +66,15 @@ class Replace(_Key):
 
 @dataclass(frozen=True, slots=True)
 class Unique(_Key):
-    """A key with which a new message is dropped if a message is waiting under the same name.
+    """A ``key`` for ``enqueue`` that drops the new message if one of the same name is waiting.
+
+    A message is waiting if it is pending and has never been attempted.
 
     :param name: Any text. All topics and tasks share the names, and each tenant has its own. Only a
         keyed hash of the name is stored.
     :param max_wait: A ``timedelta`` or a number of seconds, counted from the time when the waiting
-        message was enqueued. The message is due by then at the latest, and no message is dropped in
-        its favour afterwards. By default there is no limit.
+        message was enqueued. When that time is up, the waiting message is due, and it no longer
+        causes new messages to be dropped. By default there is no limit.
     :raises TypeError: An argument has the wrong type.
     :raises ValueError: The name is empty, or ``max_wait`` is out of range.
     """
@@ -77,7 +84,7 @@ Key: TypeAlias = Replace | Unique
 
 
 class KeyOutcome(StrEnum):
-    """What happened when a message was enqueued with a key."""
+    """What happened when a message was enqueued with a ``Replace`` or ``Unique`` key."""
 
     NEW = "new"
     """The message was written. The key was not in use."""
@@ -91,7 +98,7 @@ class KeyOutcome(StrEnum):
 
 
 class KeyedResult(NamedTuple, Generic[T]):
-    """The result of enqueueing a task with a key."""
+    """The result of enqueueing a task with a ``Replace`` or ``Unique`` key."""
 
     result: T
     """The result object of the task that will run. After a drop, that is the waiting task."""

@@ -90,7 +90,7 @@ class _Series:
         self.repeats += 1
 
     def restart(self, now: float) -> None:
-        """Reset the count and the interval after an outage, so that a new one is reported soon."""
+        """Reset the count and the summary interval after an outage, to report the next outage soon."""
         self.uncounted, self._counted_at, self._interval = 0, now, _FIRST_INTERVAL
 
     def is_due(self, now: float) -> bool:
@@ -187,7 +187,10 @@ class Repeats(logging.Filter):
         return lines
 
     def _bounded(self, kind: SeriesKey) -> SeriesKey:
-        """Return the kind, or a more general kind if too many are already being tracked."""
+        """Return the tuple by which similar log records are grouped and counted.
+
+        This is ``kind`` itself, or a less specific tuple if there are already too many groups.
+        """
         if kind in self._series:
             return kind
         if sum(other[:-1] == kind[:-1] for other in self._series) >= _MOST_REASONS:

@@ -1,8 +1,8 @@
-"""Escape text from outside in the records of all loggers of this package.
+"""Escape untrusted text in the log records of this package.
 
-Topics, ids, routing keys and reasons come from other services. A line break in one of them would forge a
-log line, and an escape sequence would control the reader's terminal. Format strings are ours and stay as
-they are, so pass text from outside as an argument or in ``extra``.
+Topics, ids, routing keys and reasons come from other services. A line break in one of them would
+forge a log line, and an escape sequence would control the reader's terminal. Format strings are not
+escaped, so pass untrusted text as an argument or in ``extra``.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _escape_record(record: logging.LogRecord) -> bool:
 
 
 def _escaped(value: object) -> object:
-    """Return the value itself, unless its text is unsafe."""
+    """Return the value's text in escaped form if it has unsafe characters, or else the value itself."""
     if isinstance(value, Traceback):
         return error_traceback(value.error)
     # The text of a container is made with repr(), which escapes.

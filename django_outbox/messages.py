@@ -93,9 +93,10 @@ class Message:
 
     @property
     def unbound_id(self) -> UUID | None:
-        """The event id as a UUID if ``id`` was derived from it and the source, or else None.
+        """The event id as a UUID, if it differs from ``id`` because ``id`` also depends on the source.
 
-        Older releases stored this UUID in the inbox, so the inbox has to look for it too.
+        Otherwise this is None. Older releases stored this UUID in the inbox, so the inbox has to
+        look for it too.
         """
         if self.id.version != 5 or not self.event_id:
             return None

@@ -102,7 +102,7 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
         return self.pending().not_leased().exclude(kind__in=outbox_settings().routes.kinds)
 
     def due(self) -> OutboxMessageQuerySet:
-        """Return the pending messages for relays that are due and have no active lease."""
+        """Return the pending messages that are due, have no active lease, and are published by relays."""
         return self.pending().relayed().not_leased().filter(available_at__lte=DatabaseNow())
 
     def ready(self) -> OutboxMessageQuerySet:
@@ -110,7 +110,7 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
         return self.due().filter(attempts=0)
 
     def scheduled(self) -> OutboxMessageQuerySet:
-        """Return the pending messages for relays that are not due yet and have no attempt."""
+        """Return the pending messages that relays will publish, but are not yet due or attempted."""
         return self.pending().relayed().filter(attempts=0, available_at__gt=DatabaseNow())
 
     def retrying(self) -> OutboxMessageQuerySet:
@@ -152,7 +152,11 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
 
 class OutboxMessage(models.Model):
-    """One event or task in the outbox. It stays pending until its publisher has confirmed it."""
+    """One event or task in the outbox.
+
+    It starts as pending, and becomes published when its publisher confirms it. It can instead
+    become dead, if the relay stops trying to publish it, or be discarded.
+    """
 
     id = models.BigAutoField(primary_key=True)
     message_id = models.UUIDField(_("message id"), unique=True)
@@ -308,10 +312,10 @@ class OutboxMessage(models.Model):
 
 
 class MessageKeyQuerySet(models.QuerySet["MessageKey"]):
-    """Queries for message keys."""
+    """Queries for the stored ``Replace`` and ``Unique`` keys of messages."""
 
     def unused(self) -> MessageKeyQuerySet:
-        """Return the keys that can be pruned, because their message no longer exists."""
+        """Return the ``MessageKey`` rows that can be pruned, because their message no longer exists."""
         messages = OutboxMessage.objects.filter(message_id=models.OuterRef("message_id"))
         # The age protects a key that is reused while the query runs: its new message is not in the
         # query's snapshot.
@@ -320,7 +324,10 @@ class MessageKeyQuerySet(models.QuerySet["MessageKey"]):
 
 
 class MessageKey(models.Model):
-    """The latest message that was written with a key. Only a keyed hash of the key is stored."""
+    """Links the name of a ``Replace`` or ``Unique`` key to the latest message enqueued with it.
+
+    Only a keyed hash of the name is stored.
+    """
 
     # The primary key, because an upsert on another unique index locks gaps on MySQL.
     digest = models.CharField(_("digest of the key"), max_length=32, primary_key=True)
@@ -341,10 +348,10 @@ class MessageKey(models.Model):
 
 
 class CapturedMessage(models.Model):
-    """A copy of a message for Debezium, used if the database cannot filter its log by row.
+    """A copy of a message for Debezium, used if the database cannot filter its change log by row.
 
     The table is always empty. Each row is deleted in the transaction that inserts it, so it appears
-    only in the log.
+    only in the database's change log, which Debezium reads.
     """
 
     id = models.BigIntegerField(primary_key=True)
@@ -543,7 +550,7 @@ class TaskRunQuerySet(models.QuerySet["TaskRun"]):
     """Filters for task runs. Times are compared with the database's clock."""
 
     def older_than(self, age: timedelta) -> TaskRunQuerySet:
-        """Return the runs that were last attempted more than ``age`` ago and have no message."""
+        """Return the runs last attempted more than ``age`` ago whose outbox message no longer exists."""
         messages = OutboxMessage.objects.filter(message_id=models.OuterRef("message_id"))
         return self.filter(~models.Exists(messages), last_attempted_at__lt=DatabaseNow() - age)
 

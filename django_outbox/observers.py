@@ -1,4 +1,4 @@
-"""Observers, which trace and time messages.
+"""Hooks through which tracing and metrics integrations observe messages.
 
 An observer is called when a message is created, published or consumed, and when a Celery task call bypasses
 the outbox. If an observer raises an exception, the exception is logged and the message is not affected.
@@ -164,7 +164,7 @@ def consuming(work: Consuming) -> AbstractContextManager[object]:
 
 @contextmanager
 def _around(method: str, about: Publishing | Consuming) -> Iterator[None]:
-    """Enter the context of every observer.
+    """Run the block inside the context manager that each observer's ``method`` returns.
 
     Exceptions that observers raise are logged. Observers cannot suppress the block's exceptions.
     """

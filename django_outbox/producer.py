@@ -2,8 +2,8 @@
 
 An event is validated (validation.py), its personal fields are encrypted (event_types/sealing.py),
 and one INSERT writes its row (databases/). An invalid event is refused before any statement runs,
-so the caller's transaction stays usable. Only an event with a key needs more statements
-(waiting.py). Nothing has to run after the commit.
+so the caller's transaction stays usable. Only an event with a ``Replace`` or ``Unique`` key needs
+more statements (waiting.py). Nothing has to run after the commit.
 """
 
 from __future__ import annotations
@@ -579,12 +579,19 @@ def _prepared(
 
 
 def stored_message_id(given: UUID) -> UUID:
-    """Return the stored form of a caller's id. Tenants that share an outbox may choose equal ids."""
+    """Return the id under which a message is stored, given the id that the caller chose.
+
+    If tenants share the outbox, the id is derived from the tenant too, because two tenants may
+    choose the same id.
+    """
     return scoped_id(given, sharing_tenant(OutboxMessage))
 
 
 def stored_aggregate_type(topic: str, given: str) -> str:
-    """Return the stored aggregate type, which keeps one tenant from blocking another's messages."""
+    """Return the aggregate type as it is stored, with the tenant's name if tenants share the outbox.
+
+    The name keeps one tenant's messages from blocking those of another tenant.
+    """
     stored = scoped_name(given, sharing_tenant(OutboxMessage))
     if len(stored) > AGGREGATE_TYPE_LENGTH:
         most = AGGREGATE_TYPE_LENGTH - len(stored) + len(given)
@@ -601,7 +608,7 @@ def _sealed(
     sequence: int | None,
     alias: str,
 ) -> tuple[Any, str, str]:
-    """Return a registered event's payload as it will be stored, its JSON text and its index tag."""
+    """Return a registered event's payload as it will be stored, its JSON text and its blind index tag."""
     __traceback_hide__ = True
     given = payload
     if type(payload) is not dict:
@@ -673,8 +680,8 @@ def insert(
     """Write a row that is not an event, such as a Celery task, without validating it.
 
     A transaction must be open. ``payload`` and ``headers`` are the decoded values of the row's JSON
-    texts, which receivers of ``message_enqueued`` need. If ``key`` drops the row, the waiting
-    message is returned.
+    texts, which receivers of ``message_enqueued`` need. If ``key`` is a ``Unique`` and a message
+    with that key is waiting, no row is written and the waiting message is returned.
     """
     prepared = row, _instance(row, payload, headers, database.alias)
     return cast("OutboxMessage", _write_one(database, prepared, "raise", key))
@@ -683,7 +690,10 @@ def insert(
 def _write_one(
     database: Database, prepared: _Prepared, on_conflict: OnConflict, key: Key | None
 ) -> OutboxMessage | None:
-    """Write one message, unless its key drops it, and send ``message_enqueued`` if it was written."""
+    """Write one message and send the ``message_enqueued`` signal.
+
+    Neither happens if the message is dropped, for example because of its ``Unique`` key.
+    """
     __traceback_hide__ = True
     row, instance = prepared
 

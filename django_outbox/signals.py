@@ -55,7 +55,11 @@ _NAMED = 5
 
 
 def notify(signal: Signal, sender: object = None, **arguments: object) -> None:
-    """Send a signal from a worker, and log what ``send_robust`` lets through, such as ``SystemExit``."""
+    """Send a signal from a worker, without letting a signal receiver end the process.
+
+    Exceptions that ``send_robust()`` does not catch, such as ``SystemExit``, are logged. Only
+    ``KeyboardInterrupt`` is raised.
+    """
     try:
         signal.send_robust(sender, **arguments)
     except BaseException as error:

@@ -1,4 +1,4 @@
-"""Tenants: the public hook, the header that carries a message's tenant, and identifiers per tenant.
+"""Support for projects with several tenants.
 
 ``enqueue`` stores the active tenant in a header, and the inbox activates that tenant around the
 handler. If tenants share a table, the tenant becomes part of each identifier that is stored in it.
@@ -75,10 +75,11 @@ def scoped_name(name: str, tenant: str | None) -> str:
 
 
 def scoped_id(given: UUID, tenant: str | None) -> UUID:
-    """Return an id that is always the same for this id and tenant, and differs between tenants.
+    """Derive a UUID from an id and a tenant, so that equal ids of two tenants become different.
 
-    The result is marked as version 4, because consumers use such an id as it is (``event_identity``).
-    It is stored, so the derivation must never change.
+    Without a tenant, the id is returned unchanged. A derived UUID is marked as version 4, because
+    ``event_identity`` leaves such UUIDs unchanged in consumers. The result is stored in the
+    database, so the derivation must never change.
     """
     if tenant is None:
         return given
@@ -86,7 +87,7 @@ def scoped_id(given: UUID, tenant: str | None) -> UUID:
 
 
 def unscoped(message: Message) -> Message:
-    """Return the message with the aggregate type that was passed to ``enqueue``."""
+    """Return the message without the ``@tenant`` suffix that was added to its aggregate type."""
     tenant = tenant_of(message)
     if tenant is None or not message.aggregate_type.endswith(suffix := scoped_name("", tenant)):
         return message

@@ -202,7 +202,7 @@ class Outbox:
         )
 
     def clear(self) -> None:
-        """Delete all messages and their keys from the database, and empty ``locmem.outbox``."""
+        """Delete all messages and ``MessageKey`` rows from the database, and empty ``locmem.outbox``."""
         self._rows().delete()
         MessageKey.objects.using(outbox_alias()).delete()
         locmem.outbox.clear()

@@ -1,4 +1,4 @@
-"""Make text from outside safe to show and short enough to store. Pure."""
+"""Make untrusted text safe to display and short enough to store. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ def _topic_problem(topic: str) -> str | None:
 
 
 def topic_of_class(kind: type[Any]) -> str:
-    """Return the topic of an event that was given as an instance alone."""
+    """Return the topic for which this event class is registered. Raise unless there is exactly one."""
     topics = sorted({each.topic for each in event_types_of(kind)})
     if len(topics) == 1:
         return topics[0]
@@ -121,7 +121,7 @@ def topic_of_class(kind: type[Any]) -> str:
 
 
 def default_version(topic: str, kind: type[Any]) -> int:
-    """Return the version of a payload of this class if the caller names none."""
+    """Return the schema version for which this class is registered under the topic, or else 1."""
     return next((each.version for each in event_types_of(kind) if each.topic == topic), 1)
 
 
@@ -447,12 +447,12 @@ def _differs(argument: str, pointer: str, *, is_given: bool) -> str:
 
 
 def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = False) -> None:
-    """Refuse a field that another service encrypted for another event, if it is a plain dict.
+    """Refuse a payload with a field that another service encrypted for a different event.
 
-    A ``SealedMember`` is refused elsewhere. ``is_copy`` means that ``tree`` was built from an
-    instance of a class, in which such fields are always plain dicts. Other payloads are not checked
-    if the project has no keyring, because it may be forwarding fields that its consumers can
-    decrypt.
+    This function finds encrypted fields that are plain dicts. ``SealedMember`` objects are refused
+    elsewhere. ``is_copy`` means that ``tree`` was built from an instance of an event class, so all
+    its encrypted fields are plain dicts. If ``is_copy`` is false and the project has no keyring,
+    nothing is checked, because the project may be forwarding fields that its consumers can decrypt.
     """
     __traceback_hide__ = True
     if not is_copy and DEFAULT not in encryption_settings().providers:
@@ -476,7 +476,7 @@ def _sealed_elsewhere(kid: str | None, owner: str) -> str:
 
 
 def _keeps_its_shape(topic: str, payload: Any, limit: int | None) -> bool:
-    """Return whether JSON preserves every key, and every database accepts the payload's depth."""
+    """Return whether JSON preserves every dict key, and every database accepts the payload's depth."""
     __traceback_hide__ = True
     estimate = SizeEstimate()
     return _is_shallow(topic, estimate, payload, limit, MAX_DEPTH) and estimate.keeps_its_shape
@@ -626,7 +626,10 @@ def _members(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any
 
 
 def _place(path: tuple[Any, ...]) -> str:
-    """Format the path as a JSON pointer (RFC 6901). Unusual keys may be data and are masked."""
+    """Format the path as a JSON pointer (RFC 6901).
+
+    Unusual dict keys are masked, because they may contain personal data.
+    """
     if not path:
         return ""
     return "at " + "".join(f"/{_shown(step)}" for step in path) + ": "

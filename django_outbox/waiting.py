@@ -1,10 +1,10 @@
-"""Cancel a message that is still waiting, or let a key replace it or keep it.
+"""Cancel waiting messages, and apply the ``Replace`` and ``Unique`` keys of ``enqueue``.
 
 A message is *waiting* if it is pending in the outbox and was never attempted.
 
 All decisions are made under row locks that last until the caller's transaction ends. Relays cannot
-claim a locked message. Locks are always taken in the same order: first the key, then the message.
-docs/decisions/message-keys.md gives the reasons for this design.
+claim a locked message. Locks are always taken in the same order: first the ``MessageKey`` row, then
+the message. docs/decisions/message-keys.md gives the reasons for this design.
 """
 
 from __future__ import annotations
@@ -63,8 +63,9 @@ def cancel(
 
     :param message: The row that ``enqueue`` returned, its ``message_id``, or the ``id`` of a Django
         task's result.
-    :param key: Instead of ``message``, a key or its name. The latest message that was written with
-        this key is cancelled.
+    :param key: Instead of ``message``, the ``Replace`` or ``Unique`` object that was passed to
+        ``enqueue`` as ``key``, or that object's name. The latest message that was enqueued under
+        this name is cancelled.
     :returns: ``Cancellation.CANCELLED``, which is true, or ``TOO_LATE`` or ``NOT_FOUND``, which are
         false.
     :raises TypeError: Both arguments or neither were given, or one has the wrong type.
@@ -158,10 +159,13 @@ def write_with_key(
     key: Key,
     write: Callable[[NewMessage], OutboxMessage | None],
 ) -> OutboxMessage | None:
-    """Apply the key to a valid row, in the open transaction.
+    """Write a validated message according to its ``Replace`` or ``Unique`` key.
 
-    ``write`` inserts the row. If it returns None or raises, the waiting message is left unchanged.
-    Returns the new message, or the waiting one after a drop, with ``key_outcome`` set.
+    A transaction must be open. ``write`` inserts the row. If ``write`` returns None or raises, the
+    message that is waiting under the same key is left unchanged.
+
+    Return the new message, or the waiting message if ``Unique`` dropped the new one. The result has
+    its ``key_outcome`` attribute set. Return None if ``write`` did.
     """
     __traceback_hide__ = True
     _check_key(database, row, key)
@@ -205,7 +209,11 @@ def _check_key(database: Database, row: NewMessage, key: object) -> None:
 def _decide(
     database: Database, stored: MessageKey, key: Key
 ) -> tuple[KeyOutcome, OutboxMessage | None]:
-    """Return the outcome, and the locked message if one is to be replaced or kept."""
+    """Decide what a ``Replace`` or ``Unique`` key does to a new message.
+
+    Return the outcome and the waiting message, which is now locked. The second value is None unless
+    the outcome is ``REPLACED`` or ``DROPPED``.
+    """
     if stored.message_id is None:
         return KeyOutcome.NEW, None
     if _is_overdue(database, stored, key):
@@ -218,7 +226,7 @@ def _decide(
 
 
 def _remaining_wait(database: Database, stored: MessageKey, key: Key) -> timedelta | None:
-    """Return how much of ``max_wait`` is left, or None if the key has no limit."""
+    """Return how much of the ``max_wait`` of a ``Replace`` or ``Unique`` is left, or None if unset."""
     if key.max_wait is None:
         return None
     most = key.max_wait if isinstance(key.max_wait, timedelta) else timedelta(seconds=key.max_wait)
@@ -227,7 +235,11 @@ def _remaining_wait(database: Database, stored: MessageKey, key: Key) -> timedel
 
 
 def _is_overdue(database: Database, stored: MessageKey, key: Key) -> bool:
-    """Return whether ``max_wait`` has passed, and the key's message is due or was attempted."""
+    """Return whether the latest message with this key has waited too long to be replaced or kept.
+
+    This is the case if ``max_wait`` has passed, the message's due time has come, and the message
+    was not discarded.
+    """
     remaining = _remaining_wait(database, stored, key)
     if stored.message_id is None or remaining is None or remaining > timedelta(0):
         return False
@@ -247,7 +259,10 @@ def _due_within_max_wait(
 
 
 def _digests(name: str) -> list[str]:
-    """Return the key's digest under ``SECRET_KEY``, followed by those under the fallback secrets."""
+    """Return the hashes under which the name of a ``Replace`` or ``Unique`` key may be stored.
+
+    The first hash uses ``SECRET_KEY``, and the others use ``SECRET_KEY_FALLBACKS``.
+    """
     __traceback_hide__ = True
     value = json.dumps([sharing_tenant(OutboxMessage), name])
     secrets = dict.fromkeys([settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS])
@@ -257,13 +272,16 @@ def _digests(name: str) -> list[str]:
 
 
 def _find_key(database: Database, digests: list[str]) -> MessageKey | None:
-    """Lock and return the first of these keys that exists."""
+    """Lock and return the first ``MessageKey`` row that exists for these hashes, or return None."""
     locked = _keys(database).select_for_update()
     return next((stored for digest in digests for stored in locked.filter(pk=digest)), None)
 
 
 def _lock_key(database: Database, name: str) -> MessageKey:
-    """Lock the key's row, creating it if necessary. Its ``used_at`` is the current time."""
+    """Lock and return the ``MessageKey`` row for this name, creating it if necessary.
+
+    The row's ``used_at`` is the current time.
+    """
     __traceback_hide__ = True
     digest, *older = _digests(name)
     names_target = database.connection.features.supports_update_conflicts_with_target
@@ -285,11 +303,11 @@ def _lock_key(database: Database, name: str) -> MessageKey:
 
 
 class _NoLongerWaiting(Exception):
-    """Rolls back the savepoint in which a message was locked."""
+    """Raised to roll back a savepoint, and so unlock a message that is no longer waiting."""
 
 
 def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, OutboxMessage | None]:
-    """Return the message's state. If it is waiting, lock it and return it too."""
+    """Return the message's state and, if it is pending and was never attempted, its locked row."""
     rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
     # Read without a lock first: a lock on a message in flight would delay its relay.
     state, seen = _read_state(database, rows, lock=False)

@@ -23,8 +23,9 @@ def effect_transaction(
 ) -> Iterator[None]:
     """Open ``atomic()``, and log an error of an ``on_commit`` callback instead of raising it.
 
-    The messages are processed by then, and a retry would skip them as duplicates. Inside a transaction of the
-    caller, the callbacks run at the caller's commit and are not affected.
+    When the callbacks run, the messages are already recorded as processed, so a retry would skip
+    them as duplicates. If the caller has a transaction open, the callbacks run when that
+    transaction commits, and their errors are not caught here.
     """
     is_outermost = not database.is_in_transaction
     is_committed = False

@@ -99,8 +99,9 @@ class DeadLetterStore(Protocol):
 class SeveralStores:
     """The dead letters of several brokers, by publisher alias. Create one for each command or request.
 
-    If an earlier broker has a queue of the same name, a queue is called ``alias:name``. Any queue can be asked
-    for in that form. A name that no broker's settings contain belongs to the first broker.
+    If several brokers have a queue of the same name, the first broker's queue keeps that name and
+    the others are listed as ``alias:name``. The methods accept that form for any queue. A name that
+    is not in any broker's settings is looked up on the first broker.
     """
 
     def __init__(self, stores: Mapping[str, DeadLetterStore]) -> None:

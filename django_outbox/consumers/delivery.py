@@ -273,7 +273,11 @@ class AttemptRecord:
 
     @contextmanager
     def _in_tenant(self) -> Iterator[bool]:
-        """Activate the message's tenant. Yields False if that fails, which the attempt then reports."""
+        """Activate the message's tenant inside the block, and yield whether that succeeded.
+
+        An error is ignored here, because it occurs again and is reported when the message is
+        processed.
+        """
         with ExitStack() as stack:
             is_active = False
             with suppress(Exception):
@@ -474,7 +478,10 @@ class _Batch:
             self.is_over = not isinstance(disposition, GiveUp)
 
     def fail_all(self, group: _Group, error: Exception) -> None:
-        """Record the same error for each message. If order matters, stop at the first retry."""
+        """Record the same error for each message.
+
+        If order matters, stop after the first message that must be redelivered.
+        """
         for position, message in group:
             if not self.is_over:
                 self.fail(position, message, error)
@@ -557,7 +564,7 @@ class _Batch:
         return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
     def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
-        """Advance the ``drop_stale`` cursors, and return the messages that are not stale."""
+        """Store each aggregate's highest sequence, and return the messages that ``drop_stale`` keeps."""
         if not self.declared.drop_stale or not new:
             return new
         messages = [each.message for each in new]

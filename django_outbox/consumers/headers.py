@@ -42,6 +42,9 @@ def has_poison_mark(headers: Mapping[str, Any]) -> bool:
 
 
 def still_to_wait(headers: Mapping[str, Any]) -> timedelta:
-    """Return how much longer a message must wait after it has left a wait queue."""
+    """Return the part of the retry delay that remains, according to the message's headers.
+
+    A part remains if the delay was longer than the message could wait in the broker's wait queue.
+    """
     left = headers.get(STILL_TO_WAIT)
     return timedelta(milliseconds=left) if isinstance(left, int) and 0 < left < 2**53 else _NO_WAIT

@@ -186,7 +186,8 @@ def inbox_alias(declared: Consumer) -> str:
 def inbox_name(declared: Consumer) -> str:
     """Return the name under which the consumer's inbox rows and cursors are stored.
 
-    If tenants share the inbox, it is ``consumer@tenant``, which keeps their equal ids apart.
+    If tenants share the inbox, the name is ``consumer@tenant``, so that two tenants can process
+    messages with the same id.
     """
     tenant = current_tenant() if declared.database else sharing_tenant(ProcessedMessage)
     return declared.name if tenant is None else fitted(scoped_name(declared.name, tenant), MAX_NAME)
@@ -244,11 +245,11 @@ _BEFORE_FIRST = -(2**63)
 
 
 def advance(alias: str, consumer: str, message: Message) -> bool:
-    """Advance the aggregate's cursor to the message's sequence. Return False if the message is
-    stale.
+    """Store the message's sequence as the highest one of its aggregate. Return False if it is stale.
 
-    This runs in the caller's transaction. A message without a sequence or an aggregate is never
-    stale.
+    A message is stale if the consumer has already seen the same or a higher sequence for the
+    aggregate. A message without a sequence or an aggregate is never stale. The ``AggregateCursor``
+    row is updated in the caller's transaction.
     """
     if not _has_sequence(message):
         return True
@@ -317,7 +318,7 @@ def _move_cursor(alias: str, consumer: str, message: Message) -> bool:
 
 
 def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> None:
-    """Create a cursor for each aggregate that does not have one yet.
+    """Create an ``AggregateCursor`` row for each aggregate that does not have one yet.
 
     A new cursor starts below every sequence number. If an older cursor without a source exists for
     the same aggregate id, the new cursor starts at that cursor's value.
@@ -447,10 +448,12 @@ _lost_connections: Counter[tuple[str, UUID]] = Counter()
 def failure_of(error: BaseException, alias: str) -> Failed:
     """Classify an exception as a ``Failed`` result. ``alias`` is the consumer's database.
 
-    The reason is the exception's class name, or the text of one of this library's errors, which
-    contain no payload values. A lost connection to any database counts as an outage, even if the
-    database is back immediately or the handler wrapped the error. An unreachable key provider also
-    counts as an outage.
+    For ``RejectMessage`` and ``PostponeMessage``, the result has the reason that the handler gave,
+    which can contain anything. Otherwise, the reason is the exception's class name or a text from
+    this package, and contains no payload values.
+
+    A lost connection to any database counts as an outage, even if the database is back immediately
+    or the handler wrapped the error. An unreachable key provider also counts as an outage.
     """
     match error:
         case UnknownSchemaVersion():
@@ -485,12 +488,15 @@ def failure_of(error: BaseException, alias: str) -> Failed:
 def refuse_lost_connections(
     consumer: str, alias: str, messages: Sequence[Message], error: Exception
 ) -> None:
-    """Count a lost connection if the handler failed because it lost the one to its own database.
+    """Reject messages whose handler repeatedly loses the connection to the consumer's database.
 
-    If the handler hid the connection error, that error is set as the cause of the handler's
-    exception. Raise ``RejectMessage`` if the connection is lost too often for one message.
-    Otherwise, a statement that crashes the server or exceeds its size limit would be retried
-    forever. A batch is then split, so that its other messages are still processed.
+    Each lost connection is counted, and ``RejectMessage`` is raised if the count for one message
+    exceeds the limit. Without this limit, a statement that crashes the server or is too large for
+    it would be retried forever. A rejected batch is split, so that its other messages are still
+    processed.
+
+    If the handler raised another exception in place of the connection error, the connection error
+    is set as that exception's ``__cause__``.
     """
     if isinstance(error, RejectMessage | PostponeMessage):
         return

@@ -1,8 +1,9 @@
 """The rules that decide whether to retry a message, and how many messages to prefetch.
 
 All receivers (RabbitMQ, Kafka and Celery tasks) use these rules. This module depends on neither
-Django nor a broker. Failure reasons are short enough for a message header, and they never contain
-payload values.
+Django nor a broker. Failure reasons are short enough for a message header. This package puts no
+payload values into them, but a reason that a handler gives to ``RejectMessage`` or
+``PostponeMessage`` is passed on and can contain anything.
 """
 
 from __future__ import annotations
@@ -184,7 +185,10 @@ _WINDOW: Final = 20
 
 
 class Prefetch:
-    """Calculates the prefetch count per queue from the measured run time of the handlers."""
+    """Calculates how many unacknowledged messages a broker may deliver from each queue.
+
+    This number, the prefetch count, depends on the measured run time of the handlers.
+    """
 
     def __init__(self, wanted: int, queues: int, timeout: float) -> None:
         """Start with the prefetch count ``wanted``.

@@ -15,7 +15,10 @@ from django_outbox.routing import matches
 
 
 class Wait(NamedTuple):
-    """The wait queue in which a message spends its retry delay, and the times in milliseconds."""
+    """The broker queue in which a message waits for its retry, and how long it waits there.
+
+    Both times are in milliseconds.
+    """
 
     queue: str
     time: int
@@ -55,7 +58,10 @@ class ConsumedQueue:
         return tuple((delay, f"{self.name}.retry.{delay}s") for delay in self.retry_delays)
 
     def wait_for(self, delay: timedelta) -> Wait:
-        """Choose the shortest wait queue that covers the delay, or the longest one if none does.
+        """Choose the broker queue in which a message waits for its retry.
+
+        This is the wait queue with the shortest delay that is long enough. If none is long enough,
+        it is the wait queue with the longest delay.
 
         A message cannot leave a wait queue before earlier messages do. It may therefore be
         redelivered late, but by no more than the wait queue's own delay.

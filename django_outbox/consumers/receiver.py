@@ -192,14 +192,17 @@ class Receiver(ABC, Generic[D]):
 
     @abstractmethod
     def lane_of(self, delivery: D) -> Hashable | None:
-        """Return a key shared by messages that must be processed in order, or None if unordered."""
+        """Return a value that identifies the message's lane, or None if the message is unordered.
+
+        A lane is a sequence of messages that must be processed in order, such as a partition.
+        """
 
     @abstractmethod
     def defer(self, received: Received[D]) -> None:
         """Delay the message for the rest of its retry delay."""
 
     def resume(self, delivery: D) -> None:
-        """Resume receiving from the message's lane, which is no longer blocked."""
+        """Resume receiving from the message's queue or partition after a retry has stopped blocking it."""
 
     def should_continue(self) -> bool:
         """Return whether to start another message. The broker redelivers any unfinished ones."""
@@ -221,7 +224,10 @@ class Receiver(ABC, Generic[D]):
     # new messages.
 
     def handle(self, deliveries: Sequence[D]) -> None:
-        """Process and settle each message. A message whose lane is blocked is kept for later."""
+        """Process each message, and then acknowledge, retry, postpone or dead-letter it.
+
+        A message that must stay behind one that is waiting for a retry is kept for later.
+        """
         left = deque(deliveries)
         together: list[Received[D]] = []
         taken_by: dict[Hashable, tuple[Consumer, ...]] = {}  # The batch's consumers, by lane.
@@ -266,7 +272,7 @@ class Receiver(ABC, Generic[D]):
         return min(max(due - monotonic(), 0.0), _TURN)
 
     def resume_due_lanes(self) -> None:
-        """Continue processing each blocked lane whose retry delay has passed."""
+        """Continue with each ordered queue or partition whose first message is now due for its retry."""
         now = monotonic()
         for lane in [each for each, waiting in self.waiting.items() if waiting.until <= now]:
             if not self.should_continue():
@@ -279,12 +285,12 @@ class Receiver(ABC, Generic[D]):
                     self.resume(waiting.first)
 
     def wait(self, delivery: D, delay: timedelta, go_on: Callable[[], object]) -> None:
-        """Block the message's lane for the given delay, after which ``go_on`` is called."""
+        """Block the message's ordered queue or partition for the delay, and then call ``go_on``."""
         until = monotonic() + delay.total_seconds()
         self.waiting[self.lane_of(delivery)] = WaitingLane(delivery, until, go_on)
 
     def _queue_if_lane_waits(self, delivery: D) -> bool:
-        """If the message's lane is blocked, add the message to the end of it and return True."""
+        """Keep the message for later and return True if its ordered queue or partition is blocked."""
         waiting = self.waiting.get(self.lane_of(delivery)) if self.waiting else None
         if waiting is not None:
             waiting.behind.append(delivery)
@@ -340,7 +346,8 @@ class Receiver(ABC, Generic[D]):
         """Run the consumers, and return the dispositions of the messages in the same order.
 
         In an ordered queue, the messages after the first failure get no disposition. The result is
-        empty if the receiver was stopped, or lost the messages, while it waited for a database.
+        empty if the receiver was stopped, or could no longer acknowledge the messages, while it
+        waited for a database.
         """
         in_order = any(each.queue.is_ordered for each in received)
         while True:

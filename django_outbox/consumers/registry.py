@@ -195,8 +195,8 @@ def consumer(
     :param drop_stale: If true, skip a message whose ``sequence`` is not higher than the highest one
         that this consumer has seen for the same aggregate. Requires the transactional mode.
     :param max_attempts: How many times a message from a broker is tried before it is dead-lettered,
-        from 1 to 32,000. The default is ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``. With the local
-        publisher, the relay's ``MAX_ATTEMPTS`` applies instead.
+        from 1 to 32,000. The default is ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``. If the relay calls
+        the consumer directly (``LocalPublisher``), the relay's ``MAX_ATTEMPTS`` applies instead.
     :param batch: If set, the function receives a list of up to this many messages, which are
         processed in one transaction. Requires the transactional mode.
     :param database: The alias of the database for the inbox row and the transaction. It must be the

@@ -100,7 +100,7 @@ class OutboxBackend(BaseTaskBackend):
         return enqueue_task(self, task, args, kwargs, seal=self.seal, key=key)
 
     def check(self, **kwargs: Any) -> list[Any]:
-        """Report a missing entry in ``INSTALLED_APPS``, without which our other checks do not run."""
+        """Warn if ``django_outbox`` is not in ``INSTALLED_APPS``, because its checks then do not run."""
         return check_app_is_installed(f"TASKS[{self.alias!r}] sends tasks through the outbox")
 
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
@@ -118,7 +118,10 @@ class OutboxBackend(BaseTaskBackend):
 def enqueue_with_key(
     task: Task[P, R], key: Key, /, *args: P.args, **kwargs: P.kwargs
 ) -> KeyedResult[TaskResult[P, R]]:
-    """Enqueue a Django task with a key, in the current transaction or else in a new one.
+    """Enqueue a Django task with a ``Replace`` or ``Unique`` key.
+
+    If a task with the same key is still waiting, ``Replace`` replaces it and ``Unique`` drops the
+    new task. The task is written in the current transaction, or in a new one if none is open.
 
     Django's immediate and dummy backends, which tests use, ignore the key.
 

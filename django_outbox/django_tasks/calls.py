@@ -138,7 +138,8 @@ def _alias() -> str:
 def _status(message: OutboxMessage, run: TaskRun | None) -> TaskResultStatus:
     """Return the task's status, based on both its message and its ``TaskRun``.
 
-    A relay records a final failure on the message, but a broker's consumer records it on the run.
+    If a relay runs the task, a final failure is recorded on the message. If a consumer receives the
+    task from a broker, the failure is recorded on the ``TaskRun``.
     """
     # A return value is stored only in the commit of a task that succeeded, so it outranks the status column.
     if run and (run.status == TaskResultStatus.SUCCESSFUL or run.return_value is not None):
@@ -265,9 +266,10 @@ def run_task(message: Message) -> None:
 
 
 def _require_key_provider(message: Message) -> None:
-    """Raise if the arguments are encrypted and the key provider is down, before a run is recorded.
+    """Raise an error if the arguments are encrypted and the encryption key provider is down.
 
-    Any other problem with the keys is left to the attempt, which stores it in the result.
+    This is checked before a run is recorded. Any other problem with the encryption keys occurs
+    during the attempt and is stored in the task's result.
     """
     __traceback_hide__ = True
     if isinstance(message.payload, dict) and is_wrapper(message.payload.get("arguments")):
@@ -374,7 +376,10 @@ def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
 
 
 def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:
-    """Store the error, with its message if the settings show it, and whether another attempt follows."""
+    """Store the error in the task's result, and record whether the task will be retried.
+
+    The exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it.
+    """
     kind = type(error)
     if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
         path = f"{kind.__module__}.{kind.__qualname__}"
