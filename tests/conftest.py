@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -206,6 +207,13 @@ def nobody_watches_afterwards() -> Iterator[None]:
     before = observers._observers
     yield
     assert observers._observers == before
+
+
+@pytest.fixture(autouse=True)
+def no_migration_is_running() -> None:
+    """Forget a ``migrate`` that an earlier test let fail, which would exempt task calls in this one."""
+    if state := sys.modules.get("django_outbox.celery.state"):
+        state._migrating.clear()
 
 
 @pytest.fixture

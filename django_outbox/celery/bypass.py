@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final
+
+from django.db import Error as DatabaseError
 
 from django_outbox import observers
 from django_outbox.celery import state
@@ -74,8 +77,11 @@ def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | 
         return Bypass.EXCLUDED
     alias, outside = outbox_alias(), outbox_settings().celery.outside_transaction
     if database_for(alias).is_in_transaction or outside == "enqueue" or has_key:
-        is_missing = state.is_migrating() and not state.has_outbox_table(alias)
-        return Bypass.NOT_MIGRATED if is_missing else None
+        # If the database is down, storing the call fails too, and the caller handles that.
+        with suppress(DatabaseError):
+            if state.is_migrating() and not state.has_outbox_table(alias):
+                return Bypass.NOT_MIGRATED
+        return None
     if app.current_worker_task is None:
         if state.is_worker_or_beat():
             return Bypass.SENT_BY_CELERY

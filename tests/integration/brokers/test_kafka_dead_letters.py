@@ -83,7 +83,7 @@ def test_what_is_done_with_stays_done_however_often_people_look(group: Group) ->
 def test_a_letter_whose_queue_is_gone_stays(group: Group) -> None:
     message = received()
     group.publish(message, topic=group.dead_letter_topic, **{"x-outbox-queue": b"a b"})
-    with pytest.raises(CommandError, match="stay in"):
+    with pytest.raises(CommandError, match=group.dead_letter_topic):
         command("--requeue", "--all")
     assert str(message.id) in command()
 

@@ -17,7 +17,9 @@ import redis
 from celery import Celery, chain, chord, group
 from celery.app.amqp import AMQP
 from celery.app.trace import trace_task
+from django.apps import apps
 from django.core.management import call_command
+from django.core.management.sql import emit_pre_migrate_signal
 from django.db import connection, transaction
 from kombu import Exchange, Producer, Queue, binding
 from kombu.common import Broadcast
@@ -475,9 +477,15 @@ def test_a_retry_needs_no_database(
     assert len(rabbitmq.take(queue)) == 1
 
 
+@pytest.mark.parametrize("after_a_failed_migrate", [False, True])
 def test_a_call_that_needs_no_transaction_needs_no_database(
-    rabbitmq: Broker, app_on: Callable[..., Any], outbox_settings: Callable[..., None]
+    rabbitmq: Broker,
+    app_on: Callable[..., Any],
+    outbox_settings: Callable[..., None],
+    after_a_failed_migrate: bool,
 ) -> None:
+    if after_a_failed_migrate:
+        emit_pre_migrate_signal(0, False, "default", apps=apps, plan=[])
     outbox_settings(CELERY={"OUTSIDE_TRANSACTION": "enqueue"})
     queue = rabbitmq.queue(rabbitmq.exchange(), "calls")
     add = app_on(rabbitmq.url, queue).tasks["calls.add"]
@@ -583,7 +591,7 @@ def test_no_event_takes_the_topic_of_a_call(app_on: Callable[..., Any]) -> None:
 @pytest.mark.parametrize("name", ["other", "calls"])
 def test_relays_know_one_app(app_on: Callable[..., Any], name: str) -> None:
     app_on()
-    with pytest.raises(ImproperlyConfiguredOutbox, match=rf"'calls'.*callsapp\.py.*'{name}'"):
+    with pytest.raises(ImproperlyConfiguredOutbox, match=rf"'{name}'.*'calls'.*callsapp\.py"):
         send_through_outbox(Celery(name, set_as_current=False))
 
 
