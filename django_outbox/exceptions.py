@@ -300,7 +300,10 @@ class ResponseNotStorable(OutboxError):
 
 
 class NoQueueOfConsumer(OutboxError):
-    """A replay to one consumer found no queue that only this consumer reads. Nothing was sent."""
+    """A replay to one consumer could not choose a queue. Nothing was sent.
+
+    The consumer is unknown, it has no queue or several, or the broker is Kafka.
+    """
 
 
 class ReplayStopped(OutboxError):

@@ -561,7 +561,7 @@ write_json = _Encoder(ensure_ascii=False, allow_nan=False).encode
 
 
 def _may_be_unstorable(text: str) -> bool:
-    """Return whether the text may contain NUL or an unpaired surrogate, which cannot be stored."""
+    """Return whether this JSON may contain an escaped NUL or an unpaired surrogate."""
     try:
         byte_length(text)
     except UnicodeEncodeError:

@@ -184,7 +184,7 @@ def inbox_alias(declared: Consumer) -> str:
 
 
 def inbox_name(declared: Consumer) -> str:
-    """Return the name under which the consumer's inbox rows and cursors are stored.
+    """Return the consumer name to store in inbox rows and in ``AggregateCursor`` rows.
 
     If tenants share the inbox, the name is ``consumer@tenant``, so that two tenants can process
     messages with the same id.

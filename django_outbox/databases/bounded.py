@@ -95,7 +95,7 @@ def search(
     newest_first: bool,
     most: int | None,
 ) -> list[tuple[Any, ...]]:
-    """Return the messages that are in one of the ``parts`` and match the filters of ``wanted``.
+    """Search only the rows of the sliced querysets ``parts`` for those that match ``wanted``.
 
     Each result has the id, the status, the topic, the first ``head`` characters of the last error,
     and whether the message is in flight.

@@ -11,9 +11,9 @@ the aggregate. To recognise unroutable rows, a claim has to read each busy row i
 index. It does so only while the relay knows that such rows exist (``Limits.unroutable_apart``).
 Otherwise, an unroutable row blocks its whole aggregate.
 
-After a crash or an outage, an attempt does not count. The row has to stay busy, or later rows would
-overtake it. The row therefore keeps that attempt in the column ``attempts``, and its ``last_error``
-starts with ``NOT_COUNTED``.
+An attempt that a crash or an outage interrupts does not count towards ``MAX_ATTEMPTS``. But setting
+``attempts`` back to 0 would let later rows overtake this one. So the column stays one too high, and
+the prefix ``NOT_COUNTED`` in ``last_error`` tells the relay to subtract one.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class UniqueRule:
 
 
 class _Row:
-    """The row that an instance would become, as expressions that the database can evaluate."""
+    """The column values that saving an instance would write, as SQL expressions."""
 
     def __init__(
         self, model: type[Model], instance: Model, values: dict[str, Any], using: str | None

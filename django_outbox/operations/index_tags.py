@@ -144,8 +144,11 @@ def _letters(text: str) -> str:
 def _is_stored_with_letters(
     text: str, tags: set[str], event_types: Sequence[EventType], using: str
 ) -> bool:
-    """Return whether a message with one of these tags has a value with the same letters as
-    ``text``.
+    """Return whether a recent message with one of these tags has the same letters as ``text``.
+
+    The ``digits`` normaliser gives "ada1984@example.com" and "1984" the same tag, so a matching
+    tag alone does not prove that a message is about the same person.
+
 
     For example, the letters of "DE 123" are "DE".
     """

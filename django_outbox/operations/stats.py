@@ -356,7 +356,7 @@ class Stats:
     def with_dead_letters(self) -> Stats:
         """Return a copy of these statistics that includes the dead-letter counts from the broker.
 
-        If the broker is unreachable, this method takes two seconds.
+        Each unreachable broker can delay this method by two seconds.
         """
         return replace(self, dead_letters=count_dead_letters())
 

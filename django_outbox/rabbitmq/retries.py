@@ -86,7 +86,10 @@ class Republisher:
         self._republish(delivery, copy_of(delivery, exchange, key, headers))
 
     def try_again(self, *, now: bool = False) -> None:
-        """Retry the unconfirmed copies if their backoff has expired, or if ``now`` is true."""
+        """Publish again the retries and dead letters that RabbitMQ has not confirmed.
+
+        Nothing happens until the backoff has passed, unless ``now`` is true.
+        """
         if not self._held or (monotonic() < self._held_until and not now):
             return
         for _ in range(len(self._held)):

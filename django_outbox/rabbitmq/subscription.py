@@ -328,4 +328,4 @@ class Subscription(Connection):
 
 
 def _never_called(*arguments: Any) -> None:
-    """Do nothing. pika requires a delivery callback, but deliveries never reach pika."""
+    """Do nothing. pika requires this callback but never calls it: frames.py decodes messages."""

@@ -15,7 +15,7 @@ from django_outbox.management.arguments import database_errors_in_words
 
 
 class Command(BaseCommand):
-    """Activates each tenant in turn. A failure in one tenant does not stop the others."""
+    """Run another command for one tenant or for each. A failure does not stop the other tenants."""
 
     help = (
         "Run another command with a tenant active, for tenants that have an outbox of their own. For"
