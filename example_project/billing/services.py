@@ -58,6 +58,7 @@ def record_payment(invoice_id: int) -> Invoice:
     invoice = _locked(invoice_id, Invoice.State.ISSUED)
     invoice.state = Invoice.State.PAID
     _save(invoice)
+    assert invoice.number is not None  # noqa: S101 - every issued invoice has a number
     event = InvoicePaid(
         invoice_id=plain_id(invoice.pk),
         number=invoice.number,
