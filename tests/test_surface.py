@@ -163,6 +163,9 @@ def _details(path: str, thing: Any) -> Iterator[str]:
 def _arguments(path: str, function: Callable[..., Any]) -> Iterator[str]:
     try:
         parameters = inspect.signature(function).parameters.values()
+        # Early releases of Python 3.11 describe an inherited __new__(*args, **kwargs) instead of __init__.
+        if isinstance(function, type) and [each.name for each in parameters] == ["args", "kwargs"]:
+            parameters = inspect.signature(function.__init__).parameters.values()
     except (TypeError, ValueError):
         return
     for each in parameters:
