@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import logging
 import threading
@@ -622,6 +623,9 @@ def _count_repeats() -> None:
     counting = contextlib.ExitStack()
     counting.enter_context(counting_repeats())
     worker_process_shutdown.connect(lambda **kwargs: counting.close(), weak=False)
+    # The solo and threads pools do not send that signal. If the garbage collector ended the block,
+    # Python 3.13 would wait forever for the block's thread.
+    atexit.register(counting.close)
 
 
 @cache
