@@ -30,7 +30,7 @@ def example_broker(rabbitmq: Broker) -> Iterator[Broker]:
 
     Two tests give them other arguments, which a queue that is there does not take.
     """
-    topology, problems = read_topology({"URL": rabbitmq.url, "QUEUES": {"ledger": {}}})
+    topology, problems = read_topology({"URL": rabbitmq.url, "QUEUES": {"ledger": {}, "tasks": {}}})
     assert problems == []
 
     def remove() -> None:

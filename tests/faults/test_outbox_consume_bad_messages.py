@@ -48,7 +48,11 @@ def bad_messages() -> dict[str, tuple[bytes, Any, str]]:
     nil = str(UUID(int=0))
     return {
         "no JSON": (b'{"n": ', properties(), "body is not JSON, from character 7 on"),
-        "no number": (b'{"amount": NaN}', properties(), "body is not JSON: NaN is no JSON number"),
+        "no number": (
+            b'{"amount": NaN}',
+            properties(),
+            "body is not JSON: NaN is not a valid JSON number",
+        ),
         "a batch": (
             b"[]",
             properties(content_type="application/cloudevents-batch+json"),
@@ -58,7 +62,7 @@ def bad_messages() -> dict[str, tuple[bytes, Any, str]]:
         "endless nesting": (
             b"[" * 200_000,
             properties(),
-            "body is not JSON that can be read: it is nested too deep",
+            "body is not JSON that can be read: it is nested too deeply",
         ),
         "10 MB": (
             json.dumps({"x": "y" * 10_000_000}).encode(),

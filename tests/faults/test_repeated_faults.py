@@ -45,7 +45,7 @@ def test_a_broken_handler_of_outbox_consume_is_told_once_and_counted(
     plant.wait_for_dead(COUNT + 1)
     consumer.stop()
     assert len(lines(consumer, "builtins.ValueError")) < 15
-    assert len(lines(consumer, "Traceback")) + len(lines(consumer, "in misbehave")) == 1
+    assert len(lines(consumer, "Traceback")) == len(lines(consumer, "in misbehave")) == 1
     assert lines(consumer, "its account is closed"), "the second fault shows behind the first"
 
 

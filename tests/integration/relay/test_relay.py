@@ -579,12 +579,13 @@ def test_while_one_batch_waits_for_its_confirms_the_next_is_claimed_and_sent(
     assert publisher.most == 2
 
 
-def test_receivers_that_raise_disturb_nobody(database):
+def test_receivers_that_raise_disturb_nobody(database, request):
     def raises(**kwargs):
         raise RuntimeError
 
     for signal in (signals.message_published, signals.message_failed, signals.message_dead):
         signal.connect(raises)
+        request.addfinalizer(lambda signal=signal: signal.disconnect(raises))
     enqueued(2)
     turn = relay_to(
         ScriptedPublisher(lambda m: Outcome.FAILED if m.payload["n"] else Outcome.CONFIRMED)
