@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from django.apps import AppConfig, apps
 from django.conf import settings
+from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
 from django.utils.translation import gettext_lazy as _
 
@@ -23,9 +24,11 @@ class OutboxConfig(AppConfig):
         """Register the checks, and import ``events.py`` and ``consumers.py`` from every app."""
         # This import needs the models to be loaded.
         from django_outbox.checks import register_checks
+        from django_outbox.deliveries.destinations import store_after_migrate
 
         log_safety.install()
         register_checks()
+        post_migrate.connect(store_after_migrate, sender=self)
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit
 

@@ -1,10 +1,12 @@
 """Cancel waiting messages, and apply the ``Replace`` and ``Unique`` keys of ``enqueue``.
 
-A message is *waiting* if it is pending in the outbox and was never attempted.
+A message is *waiting* if it was never attempted. It is either pending in the outbox, or the
+database transport has fanned it out and none of its deliveries has started.
 
-All decisions are made under row locks that last until the caller's transaction ends. Relays cannot
-claim a locked message. Locks are always taken in the same order: first the ``MessageKey`` row, then
-the message. docs/decisions/message-keys.md gives the reasons for this design.
+All decisions are made under row locks that last until the caller's transaction ends. Relays and
+workers cannot start a locked message. Locks are always taken in the same order: first the
+``MessageKey`` row, then the message, and then its deliveries. docs/decisions/message-keys.md gives the
+reasons for this design.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.exceptions import InvalidKey
 from django_outbox.keys import Cancellation, Key, KeyOutcome, Replace, Unique, check_key_name
-from django_outbox.models import MessageKey, OutboxMessage, Status
+from django_outbox.models import Delivery, DeliveryStatus, MessageKey, OutboxMessage, Status
 from django_outbox.routing import Kind, Ordering
 from django_outbox.tenants import TENANT_HEADER, scoped_id, sharing_tenant
 
@@ -307,9 +309,9 @@ class _NoLongerWaiting(Exception):
 
 
 def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, OutboxMessage | None]:
-    """Return the message's state and, if it is pending and was never attempted, its locked row."""
+    """Return the message's state. If it is waiting, lock it and its deliveries and return it too."""
     rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
-    # Read without a lock first: a lock on a message in flight would delay its relay.
+    # Read without a lock first: a lock on a message in flight would delay its relay or worker.
     state, seen = _read_state(database, rows, lock=False)
     if state in (_State.ATTEMPTED, _State.DISCARDED):
         return state, None
@@ -346,6 +348,8 @@ def _read_state(
     is_unclaimed = message.attempts == 0 and not message.leased_by
     if message.status == Status.PENDING:
         is_waiting = is_unclaimed and not message.last_error
+    elif message.status == Status.PUBLISHED:
+        is_waiting = _has_only_waiting_deliveries(database, message, lock=lock)
     elif message.status == Status.DISCARDED and is_unclaimed and _is_only_a_reason(message):
         return _State.DISCARDED, message
     else:
@@ -358,10 +362,36 @@ def _is_only_a_reason(message: OutboxMessage) -> bool:
     return not message.last_error or message.last_error.startswith("discarded: ")
 
 
+def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, lock: bool) -> bool:
+    """Return whether the message's only attempt was a fan-out, and no delivery has started."""
+    if message.attempts != 1 or message.last_error or message.published_at is None:
+        return False
+    rows = Delivery.objects.using(database.alias).filter(message_id=message.message_id)
+    deliveries = list(rows.select_for_update() if lock else rows)
+    return bool(deliveries) and all(
+        each.status in (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
+        and each.started_at is None
+        and each.last_attempted_at is None
+        # A later delivery comes from a replay of a message that was sent in some other way.
+        and each.created_at <= message.published_at
+        for each in deliveries
+    )
+
+
 def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
-    """Discard a locked, waiting message. Its retention starts now."""
+    """Discard a locked, waiting message and its deliveries. Their retention starts now."""
+    if message.status == Status.PUBLISHED:
+        # Without its lease token, a worker that has claimed the delivery can no longer start it.
+        Delivery.objects.using(database.alias).filter(message_id=message.message_id).update(
+            status=DeliveryStatus.DISCARDED,
+            finished_at=DatabaseNow(),
+            last_error=reason,
+            lease_token=None,
+            lease_expires_at=None,
+            may_unblock=message.aggregate_id != "",
+        )
     _messages(database).filter(pk=message.pk).update(
-        status=Status.DISCARDED, available_at=DatabaseNow(), last_error=reason
+        status=Status.DISCARDED, available_at=DatabaseNow(), published_at=None, last_error=reason
     )
 
 

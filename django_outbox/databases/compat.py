@@ -129,6 +129,15 @@ def is_repeatable_read(connection: Any) -> bool:
     return bool(connection.isolation_level == IsolationLevel.REPEATABLE_READ)
 
 
+def sees_later_commits(connection: Any) -> bool:
+    """Return whether ``OPTIONS`` leave transactions below REPEATABLE READ. Connects if necessary."""
+    from django.db.backends.postgresql.psycopg_any import IsolationLevel
+
+    connection.ensure_connection()
+    snapshots = (IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE)
+    return connection.isolation_level not in snapshots
+
+
 def bind_on_client(cursor: CursorWrapper) -> None:
     """Make a cursor of psycopg 3 merge parameters into the statement, even with ``server_side_binding``."""
     from django.db.backends.postgresql.psycopg_any import ClientCursor

@@ -78,7 +78,9 @@ class PostgreSQLListener(WorkListener):
     listen, or if there is a connection pooler, which would share the session with other clients.
     """
 
-    def __init__(self, alias: str, table: str) -> None:
+    def __init__(self, alias: str, table: str, *, announces: bool = True) -> None:
+        """Pass ``announces=False`` if the table's writers always notify, so that no lock is needed."""
+        self._announces = announces
         self._alias = alias
         self._table = table
         self._connection: BaseDatabaseWrapper | None = None
@@ -104,13 +106,13 @@ class PostgreSQLListener(WorkListener):
                 with connection.cursor() as cursor:
                     cursor.execute("SELECT 1")
             self._heard = False  # The caller is about to look for the announced rows.
-            self._announced = self._announced or self._lock(connection)
+            self._announced = self._announced or not self._announces or self._lock(connection)
         except (DatabaseError, InterfaceError) as error:
             self._lose(error)
         return self._announced
 
     def cancel(self) -> None:
-        if self._announced and self._connection is not None:
+        if self._announces and self._announced and self._connection is not None:
             self._announced = False
             try:
                 with self._connection.cursor() as cursor:

@@ -134,6 +134,14 @@ class Publisher(Protocol):
         ...
 
 
+def creates_deliveries(publisher: object) -> bool:
+    """Return whether the publisher creates deliveries, which refer to the messages in the outbox.
+
+    Such a publisher writes a whole batch atomically and keeps its order, so it needs no sub-batches.
+    """
+    return getattr(publisher, "creates_deliveries", False)
+
+
 # What publishers that need no broker have in common.
 
 

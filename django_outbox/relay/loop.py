@@ -29,7 +29,7 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.log_repeats import counting_repeats
 from django_outbox.policies import UnroutablePolicy, retry_delay
-from django_outbox.publishers.base import Publisher
+from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
 from django_outbox.relay.breakers import Breakers
@@ -416,11 +416,12 @@ class Relay:
             self._batch_size.record(part.publisher, receipts, began, monotonic())
         claimed = part.batch.claimed
         decided = settlements(claimed, part.receipts, self.settings.retry, self._unroutable_policy)
+        is_needed = creates_deliveries(self._publishers.get(part.publisher or ""))
         settled = settle(
             self.database,
             part.batch,
             decided,
-            delete_published=self.settings.retention.published == timedelta(0),
+            delete_published=self.settings.retention.published == timedelta(0) and not is_needed,
             pause=self._pause,
         )
         self._cursor.rewind(claimed, decided, monotonic())

@@ -26,7 +26,13 @@ from django_outbox.batches import Batch, Claimed
 from django_outbox.conf import OutboxSettings
 from django_outbox.exceptions import is_interrupt
 from django_outbox.observers import Publishing, publishing
-from django_outbox.publishers.base import Outcome, Publisher, Receipt, unexpected_error
+from django_outbox.publishers.base import (
+    Outcome,
+    Publisher,
+    Receipt,
+    creates_deliveries,
+    unexpected_error,
+)
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
 from django_outbox.relay.process import Stop
 from django_outbox.routing import Ordering
@@ -214,11 +220,12 @@ class InFlightBatches:
     ) -> None:
         publisher = self._publishers[alias]
         is_inline = not publisher.supports_concurrent_publish
-        size = INLINE_ROUND if is_inline else len(claimed)
+        is_atomic = creates_deliveries(publisher)
+        size = INLINE_ROUND if is_inline and not is_atomic else len(claimed)
         half_time = part.batch.half_time
         blocked: set[tuple[tuple[str, str], str]] = set()
         """Blocked (aggregate, topic) pairs; an empty topic blocks the whole aggregate."""
-        for whole in rounds(claimed, self._ordering_of):
+        for whole in [claimed] if is_atomic and claimed else rounds(claimed, self._ordering_of):
             for start in range(0, len(whole), size):
                 turn = whole[start : start + size]
                 if is_inline:

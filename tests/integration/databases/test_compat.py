@@ -145,6 +145,7 @@ def test_postgresql_tells_its_driver_and_isolation_level(connect):
     connected = connect(), connect(isolation_level=IsolationLevel.REPEATABLE_READ)
     found = [compat.is_repeatable_read(each) for each in connected]
     assert found == [False, True], changed("isolation_level")
+    assert [compat.sees_later_commits(each) for each in connected] == [True, False]
 
 
 @on("postgresql")

@@ -1,0 +1,124 @@
+"""Changes to deliveries that keep the order of aggregates intact.
+
+Each function takes a queryset of deliveries, skips those that are not in a state that it applies to, and
+returns how many it has changed. Inside a transaction the change is part of it. Otherwise every 1,000 deliveries
+commit by themselves. Bind the queryset to the outbox's database with ``using()``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from django.db.models import Case, Q, QuerySet, Value, When
+
+from django_outbox.databases.base import ROWS_PER_STATEMENT
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import Delivery, DeliveryStatus
+
+__all__ = ["cancel", "delete", "discard", "requeue", "reset"]
+
+_OPEN: Final = Q(status__in=[DeliveryStatus.PENDING, DeliveryStatus.BLOCKED])
+_NOT_RUNNING: Final = Q(is_running=False) | Q(lease_expires_at__lte=DatabaseNow())
+#: Clearing the token fences off a worker that has claimed the delivery.
+_COMMON: Final[dict[str, Any]] = {
+    "may_unblock": Case(When(ordering_key=None, then=False), default=True),
+    "lease_token": None,
+    "lease_expires_at": None,
+    "is_running": False,
+    "was_interrupted": False,
+}
+_REOPENED: Final[dict[str, Any]] = {
+    "status": Case(
+        When(ordering_key=None, then=Value(DeliveryStatus.PENDING.value)),
+        default=Value(DeliveryStatus.BLOCKED.value),
+    ),
+    "attempts": 0,
+    "available_at": DatabaseNow(),
+    "finished_at": None,
+}
+_DISCARDED: Final[dict[str, Any]] = {
+    "status": DeliveryStatus.DISCARDED,
+    "finished_at": DatabaseNow(),
+}
+
+
+def requeue(deliveries: QuerySet[Delivery]) -> int:
+    """Give dead and discarded deliveries a full set of new attempts.
+
+    An ordered delivery goes before the blocked ones of its aggregate, but waits for one that is pending.
+    """
+    return _update(
+        deliveries, Q(status__in=[DeliveryStatus.DEAD, DeliveryStatus.DISCARDED]), _REOPENED
+    )
+
+
+def reset(deliveries: QuerySet[Delivery]) -> int:
+    """Deliver done, dead and discarded deliveries again, as for a replay.
+
+    A consumer still skips a message that is in its inbox.
+    """
+    return _update(deliveries, ~_OPEN, _REOPENED)
+
+
+def discard(deliveries: QuerySet[Delivery]) -> int:
+    """Discard dead deliveries, and open ones whose handler is not running. Their successors then proceed."""
+    return _update(deliveries, Q(status=DeliveryStatus.DEAD) | (_OPEN & _NOT_RUNNING), _DISCARDED)
+
+
+def cancel(deliveries: QuerySet[Delivery], reason: str = "cancelled") -> int:
+    """Discard the deliveries that were never attempted, even if a worker has already claimed them."""
+    return _update(deliveries, _OPEN & Q(started_at=None), {**_DISCARDED, "last_error": reason})
+
+
+def delete(deliveries: QuerySet[Delivery]) -> int:
+    """Delete done, dead and discarded deliveries. The successors of a dead one then proceed.
+
+    A finished delivery is what keeps a repeated fan-out from creating it again, so keep it for as long as its
+    message is pending in the outbox.
+    """
+    database, count = store_for(deliveries.db).database, 0
+    blocking = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+    for chunk in _chunks(deliveries.filter(~_OPEN)):
+        discard(chunk.filter(blocking))
+        _unblock(chunk)
+        with database.transaction():
+            gone = chunk.filter(~_OPEN, ~blocking, may_unblock=False).select_for_update()
+            ids = list(gone.values_list("id", flat=True))
+            count += Delivery.objects.using(database.alias).filter(id__in=ids).delete()[0]
+    return count
+
+
+def _update(deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) -> int:
+    store, count = store_for(deliveries.db), 0
+    for chunk in _chunks(deliveries.filter(applies)):
+        update = partial(chunk.filter(applies).update, **values, **_COMMON)
+        count += store.database.retrying(update)
+        # In the caller's transaction this would lock the destination until the commit, so a worker does it.
+        if not store.database.is_in_transaction:
+            _unblock(chunk)
+    if count:
+        store.wake()
+    return count
+
+
+def _unblock(chunk: QuerySet[Delivery]) -> None:
+    store = store_for(chunk.db)
+    for destination_id in sorted(
+        set(chunk.filter(may_unblock=True).values_list("destination_id", flat=True))
+    ):
+        while store.unblock(destination_id):
+            pass
+
+
+def _chunks(deliveries: QuerySet[Delivery]) -> Iterator[QuerySet[Delivery]]:
+    """Yield querysets that select the deliveries by id, a limited number at a time."""
+    ids = deliveries.order_by("id").values_list("id", flat=True)
+    last = 0
+    while chunk := list(ids.filter(id__gt=last)[:ROWS_PER_STATEMENT]):
+        yield Delivery.objects.using(deliveries.db).filter(id__in=chunk)
+        if len(chunk) < ROWS_PER_STATEMENT:
+            return
+        last = chunk[-1]

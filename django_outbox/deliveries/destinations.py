@@ -1,0 +1,105 @@
+"""Stored consumers: the names and topic patterns from which the fan-out creates deliveries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from django.db import connections, router
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.models import Destination, DestinationKind
+from django_outbox.routing import covers, overlap
+
+DATABASE_PUBLISHER: Final = "django_outbox.publishers.database.DatabasePublisher"
+
+
+def database_publishers() -> list[str]:
+    """Return the aliases in ``OUTBOX["PUBLISHERS"]`` whose backend is the database publisher."""
+    publishers = outbox_settings().publishers
+    return [alias for alias, config in publishers.items() if config.backend == DATABASE_PUBLISHER]
+
+
+def routed_consumers() -> list[Consumer]:
+    """Return the declared consumers that handle a topic which is routed to the database publisher."""
+    aliases = database_publishers()
+    if not aliases:
+        return []
+    rules = outbox_settings().routes.topics_of(aliases).rules
+    return [
+        consumer
+        for consumer in all_consumers()
+        if any(_is_selected(pattern, rules) for pattern in consumer.patterns)
+    ]
+
+
+def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:
+    """Return whether a topic under the pattern can reach a rule that selects it."""
+    for position, (routed, is_selected) in enumerate(rules):
+        if is_selected and overlap(routed, pattern):
+            earlier = [each for each, _ in rules[:position]]
+            if not covers(earlier, pattern):
+                return True
+    return False
+
+
+def store_consumers(
+    consumers: Iterable[Consumer] | None = None, *, using: str | None = None
+) -> list[Destination]:
+    """Store consumers, so that every relay creates deliveries for them from now on.
+
+    Patterns are only ever added. An older worker that restarts during a deployment therefore cannot take away
+    a topic that the newer code handles.
+
+    ``consumers``: by default, those that ``routed_consumers`` returns.
+    ``using``: the database alias, by default the outbox's.
+    Returns the destination of each consumer.
+    """
+    chosen = routed_consumers() if consumers is None else consumers
+    wanted = {each.name: each.patterns for each in chosen}
+    return store_destinations(DestinationKind.CONSUMER, wanted, using=using)
+
+
+def store_destinations(
+    kind: str, patterns: dict[str, tuple[str, ...]], *, using: str | None = None
+) -> list[Destination]:
+    """Create the missing destinations of this kind, add the missing patterns, and return them all."""
+    database = database_for(using or outbox_alias())
+    rows = Destination.objects.using(database.alias).filter(kind=kind, name__in=patterns)
+    found = list(rows.order_by("name"))
+    missing = sorted(patterns.keys() - {each.name for each in found})
+    if not missing and all(set(patterns[each.name]) <= set(each.patterns) for each in found):
+        return found
+
+    def store() -> list[Destination]:
+        with database.transaction():
+            new = [Destination(kind=kind, name=name, patterns=[]) for name in missing]
+            if new:
+                database.insert_missing(new)
+            for each in rows.select_for_update().order_by("id"):
+                merged = sorted({*each.patterns, *patterns[each.name]})
+                if merged != each.patterns:
+                    each.patterns = merged
+                    each.save(update_fields=["patterns"])
+            return list(rows.order_by("name"))
+
+    return database.retrying(store)
+
+
+def store_after_migrate(*, using: str, **kwargs: Any) -> None:
+    """Store the consumers at the end of ``migrate``, which runs before new code enqueues their messages."""
+    try:
+        consumers = routed_consumers()
+    except ImproperlyConfiguredOutbox:
+        return  # The system checks report it.
+    connection = connections[using]
+    if not consumers or connection.vendor == "mongodb":
+        return
+    if not router.allow_migrate_model(using, Destination):
+        return
+    # The table is missing after migrating backwards.
+    if Destination._meta.db_table in connection.introspection.table_names():
+        store_consumers(consumers, using=using)

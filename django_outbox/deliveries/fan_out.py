@@ -1,0 +1,68 @@
+"""Turn messages into deliveries. Repeating a fan-out changes nothing."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Final
+
+from django_outbox.conf import outbox_settings
+from django_outbox.context import fitted
+from django_outbox.deliveries.store import NewDelivery
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages import Message
+from django_outbox.routing import DJANGO_TASKS, OnDead, Ordering
+from django_outbox.validation import niceness_of
+
+_TASKS: Final = f"{DJANGO_TASKS}."
+#: The size of the column ``Delivery.queue``.
+_QUEUE_LENGTH: Final = 100
+
+
+def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None) -> None:
+    """Create the missing deliveries, in one transaction, and wake the workers.
+
+    ``pairs``: each message as it was read from the outbox, with the ids of its destinations. Messages of one
+    aggregate are delivered in the order given here.
+    ``using``: the database alias, by default the outbox's.
+    """
+    routes = outbox_settings().routes
+    rows: list[NewDelivery] = []
+    for message, destination_ids in pairs:
+        route = routes.route_for(message.topic)
+        is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
+        columns = (
+            message.id,
+            message.topic,
+            len(message.body),
+            *_lane_of(message),
+            ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None,
+            is_ordered and route is not None and route.on_dead is OnDead.BLOCK,
+        )
+        rows += [NewDelivery(each, *columns) for each in destination_ids]
+    if rows:
+        store_for(using).insert(rows)
+
+
+def ordering_key(aggregate_type: str, aggregate_id: str) -> int:
+    """Return the value of ``Delivery.ordering_key`` for an aggregate.
+
+    It is stored, so the derivation must never change. Two aggregates with the same key only wait for each other.
+    """
+    name = json.dumps([aggregate_type, aggregate_id]).encode()
+    return int.from_bytes(blake2b(name, digest_size=8).digest(), signed=True)
+
+
+def stored_queue(name: str) -> str:
+    """Return the value of ``Delivery.queue`` for a task queue."""
+    return fitted(name, _QUEUE_LENGTH)
+
+
+def _lane_of(message: Message) -> tuple[str, int]:
+    """Return the queue and the niceness. Only Django tasks have them."""
+    if not message.topic.startswith(_TASKS):
+        return "", 0
+    call = json.loads(message.body)
+    queue = call.get("queue_name") if isinstance(call, dict) else None
+    return stored_queue(queue) if isinstance(queue, str) else "", niceness_of(call)

@@ -1,0 +1,548 @@
+"""The statements that create, claim and settle deliveries. ``vendors`` has what differs between databases.
+
+A *lane* is the pending deliveries of one destination, task queue and priority. A worker first surveys the lanes,
+which reads one index entry for each, and then claims from one of them. Neither step reads deliveries that are
+blocked, are backing off or belong to another lane.
+
+Of the deliveries with one destination and ordering key, only the first is pending and the others are blocked. A
+settle does not touch the successor, because it runs in the handler's transaction. It sets ``may_unblock`` on its
+own row, and the next claim calls ``unblock``. Both ``unblock`` and ``insert`` lock the destination's row, so a
+successor that is inserted while its predecessor is settled is seen by at least one of them.
+"""
+
+from __future__ import annotations
+
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from django.db.backends.utils import CursorWrapper
+
+from django_outbox.databases import Database
+from django_outbox.databases.base import WorkListener, chunks
+from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease, _storable, claimed_rows
+from django_outbox.messages import Message
+from django_outbox.models import Delivery, DeliveryStatus, Destination
+
+
+class NewDelivery(NamedTuple):
+    """A delivery to be inserted. The fields are named like its columns."""
+
+    destination_id: int
+    message_id: UUID
+    topic: str
+    size: int
+    queue: str
+    niceness: int
+    ordering_key: int | None
+    blocks_when_dead: bool
+
+
+class Lane(NamedTuple):
+    """The pending deliveries of one destination, task queue and priority."""
+
+    destination_id: int
+    name: str
+    queue: str
+    niceness: int
+    due_in: float
+    """Seconds until its first delivery may be claimed. Zero or less means now."""
+
+
+class Survey(NamedTuple):
+    """What a worker could do next."""
+
+    lanes: list[Lane]
+    to_unblock: list[int]
+    """The ids of the destinations that need a call of ``unblock``."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ClaimedDelivery:
+    """A delivery under a lease."""
+
+    id: int
+    token: UUID
+    destination_id: int
+    failures: int
+    """The attempts that were counted before this claim."""
+    ordering_key: int | None
+    blocks_when_dead: bool
+    was_interrupted: bool
+    was_attempted: bool
+    age: float
+    """Seconds since the delivery was created."""
+    has_successor: bool
+    message: Message | None = field(repr=False)
+    """None if the message is no longer in the outbox."""
+
+
+#: Rows whose ``may_unblock`` is cleared in one transaction.
+UNBLOCK_ROWS: Final = 1000
+#: Longer delays are cut to this, so that the due time fits every database's column.
+_LONGEST_DELAY: Final = timedelta(days=36_500)
+#: Marks the place of the condition on ids in a formatted statement.
+IDS: Final = "<ids>"
+
+FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
+#: A row that is still marked as running when it is claimed was left by a worker that died.
+#: MySQL reads what it has just assigned, so the order matters.
+TAKE: Final = """
+was_interrupted = (was_interrupted OR is_running), is_running = FALSE,
+lease_token = %s, lease_expires_at = {later}, leased_by = %s
+"""
+#: The id of the first delivery with the status, among those with the destination and ordering key of ``anchor``.
+FIRST: Final = """(
+    SELECT id FROM {table} {order_index}
+    WHERE destination_id = anchor.destination_id AND ordering_key = anchor.ordering_key AND {condition}
+    ORDER BY {first_by} LIMIT 1
+)"""
+#: The blocked delivery that may proceed, for each ordering key that has one.
+NEXT: Final = """
+SELECT next_id, ordering_key FROM (
+    SELECT anchor.ordering_key, {first_blocked} AS next_id, {first_pending} AS pending_id,
+        {first_dead} AS dead_id
+    FROM {keys} {no_merge}
+) AS state
+WHERE next_id IS NOT NULL AND pending_id IS NULL AND (dead_id IS NULL OR dead_id > next_id)
+"""
+CLAIMED: Final = """
+anchor.id, anchor.destination_id, anchor.attempts, anchor.ordering_key, anchor.blocks_when_dead,
+anchor.was_interrupted, anchor.started_at IS NOT NULL, {age}, {first_blocked} IS NOT NULL
+"""
+START: Final = """
+UPDATE {table} {primary} SET is_running = TRUE, attempts = coalesce(%s, attempts),
+    started_at = coalesce(started_at, {now}), last_attempted_at = {now}
+WHERE {ids} AND lease_token = %s
+"""
+_SETTLED: Final = """
+is_running = FALSE, was_interrupted = FALSE, may_unblock = (ordering_key IS NOT NULL),
+lease_token = NULL, lease_expires_at = NULL
+WHERE {ids} AND lease_token = %s
+"""
+FINISH: Final = f"""
+UPDATE {{table}} {{primary}} SET status = 'done', finished_at = {{now}},
+    attempts = coalesce(%s, attempts + 1), {_SETTLED}
+"""
+_RETRY: Final = f"""
+UPDATE {{table}} {{primary}} SET available_at = {{later}}, attempts = %s, last_error = %s, {_SETTLED}
+"""
+_END: Final = f"""
+UPDATE {{table}} {{primary}} SET status = %s, finished_at = {{now}}, attempts = %s, last_error = %s, {_SETTLED}
+"""
+_RELEASE: Final = """
+UPDATE {table} {primary} SET lease_token = NULL, lease_expires_at = NULL
+WHERE {ids} AND lease_token = %s AND NOT is_running
+"""
+_UNDO_START: Final = """
+UPDATE {table} {primary} SET is_running = FALSE, attempts = 0, started_at = NULL, last_attempted_at = NULL
+WHERE {ids} AND lease_token = %s
+"""
+_EXTEND: Final = (
+    "UPDATE {table} {primary} SET lease_expires_at = {later} WHERE {ids} AND lease_token = %s"
+)
+_HELD: Final = "SELECT id FROM {table} {primary} WHERE {ids} AND lease_token = %s"
+
+_PATTERNS: Final = "SELECT id, patterns FROM {destinations} WHERE kind = %s"
+_DESTINATIONS: Final = """
+SELECT id, name, {until_not_before}, (
+    SELECT id FROM {table} {unblock_index}
+    WHERE {may_unblock} AND destination_id = destination.id LIMIT 1
+)
+FROM {destinations} AS destination WHERE kind = %s
+"""
+_FIRST_OF_LANE: Final = f"""
+SELECT * FROM (
+    SELECT destination_id, queue, niceness, {{until_available}} AS due_in FROM {{table}} {{due_index}}
+    WHERE status = 'pending' AND destination_id = %s AND {{after}} AND {FREE}
+    ORDER BY {{lane_order}} LIMIT 1
+) AS lane
+"""
+DUE: Final = f"""
+SELECT id, size, available_at FROM {{table}} {{due_index}}
+WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s
+    AND available_at <= {{now}} AND {FREE}
+ORDER BY available_at, id LIMIT {{rows}} {{skip_locked}}
+"""
+_LEASE: Final = f"UPDATE {{table}} {{primary}} SET {TAKE} WHERE {{ids}}"
+_READ: Final = f"""
+SELECT {CLAIMED}, {{message_columns}}
+FROM (SELECT * FROM {{table}} {{primary}} WHERE {{ids}}) AS anchor
+LEFT JOIN {{outbox}} AS message ON message.message_id = anchor.message_id
+"""
+_SUCCESSORS: Final = f"""
+SELECT * FROM (
+    SELECT id, size, ordering_key,
+        available_at <= {{now}} AND {FREE} AND NOT (is_running OR was_interrupted) AND queue = %s AS is_free
+    FROM {{table}} {{order_index}}
+    WHERE destination_id = %s AND ordering_key = %s AND {{is_blocked}}
+    ORDER BY {{first_by}} LIMIT {{rows}}
+) AS successor
+"""
+_BLOCKERS: Final = "SELECT anchor.ordering_key, {first_dead} FROM {keys}"
+LOCK_DESTINATIONS: Final = "SELECT id FROM {destinations} WHERE {ids} ORDER BY id {for_update}"
+_LOCK_BLOCKED: Final = """
+SELECT id FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
+"""
+_LOCK_FREE: Final = f"""
+SELECT id FROM {{table}} {{primary}} WHERE {{ids}} AND {{still_blocked}} AND {FREE} {{skip_locked}}
+"""
+_PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
+_FLAGGED: Final = f"""
+SELECT id, ordering_key FROM {{table}} {{unblock_index}} WHERE {{may_unblock}} AND {{of_destination}}
+ORDER BY {{flagged_order}} LIMIT {UNBLOCK_ROWS} {{skip_locked}}
+"""
+_CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
+_INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {on_conflict}"
+#: Parts of one UNION. SQLite allows 500.
+_UNION_PARTS: Final = 200
+
+
+class DeliveryStore(ABC):
+    """The deliveries in one database. Every method uses the calling thread's connection."""
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self._statements: dict[str, str] = {}
+
+    def destinations(self, kind: str) -> list[tuple[int, list[str]]]:
+        """Return the id and the topic patterns of each destination of this kind."""
+        with self.database.connection.cursor() as cursor:
+            cursor.execute(self._sql(_PATTERNS), [str(kind)])
+            return [(row_id, json.loads(patterns)) for row_id, patterns in cursor.fetchall()]
+
+    def insert(self, rows: Sequence[NewDelivery]) -> None:
+        """Insert the deliveries in this order and wake the workers. Deliveries that exist stay as they are."""
+
+        def insert() -> None:
+            with self._transaction() as cursor:
+                known = self._lock_destinations(cursor, {row.destination_id for row in rows})
+                for chunk in chunks([row for row in rows if row.destination_id in known]):
+                    self._insert_chunk(cursor, chunk)
+                if keys := ordering_keys(rows):
+                    self._promote(cursor, keys)
+
+        self.database.retrying(insert)
+
+    def _insert_chunk(self, cursor: CursorWrapper, rows: Sequence[NewDelivery]) -> None:
+        places = f"({', '.join(['%s'] * (len(NewDelivery._fields) + 1))})"
+        params: list[Any] = []
+        for row in rows:
+            status = "pending" if row.ordering_key is None else "blocked"
+            params += (row.destination_id, row.message_id.hex, *row[2:], status)
+        cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
+
+    def unblock(self, destination_id: int) -> bool:
+        """Make the deliveries pending whose predecessor has finished. Return whether there may be more to do."""
+
+        def unblock() -> bool:
+            with self._transaction() as cursor:
+                self._lock_destinations(cursor, [destination_id])
+                cursor.execute(self._sql(_FLAGGED), [destination_id])
+                flagged = cursor.fetchall()
+                if not flagged:
+                    return False
+                keys = {(destination_id, key) for _, key in flagged if key is not None}
+                skipped = self._promote(cursor, keys)
+                if cleared := [row_id for row_id, key in flagged if key not in skipped]:
+                    self._on(cursor, _CLEAR, cleared)
+                return len(flagged) == UNBLOCK_ROWS and bool(cleared)
+
+        return self.database.retrying(unblock)
+
+    def _promote(self, cursor: CursorWrapper, keys: Collection[tuple[int, int]]) -> set[int]:
+        """Make the next delivery of each key pending. Return the keys whose next delivery is locked."""
+        cursor.execute(self._sql(NEXT), [json.dumps(list(keys))])
+        wanted: dict[int, int] = dict(cursor.fetchall())
+        if not wanted:
+            return set()
+        # Whoever cancels a delivery may hold it for a whole request, and the fan-out waits for this transaction.
+        locked = [row_id for (row_id,) in self._on(cursor, _LOCK_BLOCKED, wanted).fetchall()]
+        if locked:
+            self._on(cursor, _PROMOTE, locked)
+        return {wanted[row_id] for row_id in wanted.keys() - locked}
+
+    def _lock_destinations(self, cursor: CursorWrapper, ids: Collection[int]) -> set[int]:
+        return {row_id for (row_id,) in self._on(cursor, LOCK_DESTINATIONS, ids).fetchall()}
+
+    def survey(self, kind: str, names: Collection[str]) -> Survey:
+        """Return the lanes of these destinations that have a delivery without a lease. Writes nothing."""
+        with self.database.connection.cursor() as cursor:
+            cursor.execute(self._sql(_DESTINATIONS), [kind])
+            found = {row[0]: row for row in cursor.fetchall() if row[1] in names}
+            lanes: list[Lane] = []
+            parts = [(self._sql(_FIRST_OF_LANE, after="TRUE"), [each]) for each in found]
+            # With one condition for both, the databases would read the whole lane to find its end.
+            next_priority = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness > %s")
+            next_queue = self._sql(_FIRST_OF_LANE, after="queue > %s")
+            queues: set[tuple[int, str]] = set()
+            while parts:
+                rows, parts = _union(cursor, parts), []
+                for destination_id, queue, niceness, due_in in rows:
+                    _, name, waits, _ = found[destination_id]
+                    seconds = float(due_in if waits is None else max(due_in, waits))
+                    lanes.append(Lane(destination_id, name, queue, niceness, seconds))
+                    parts.append((next_priority, [destination_id, queue, niceness]))
+                    if (destination_id, queue) not in queues:
+                        queues.add((destination_id, queue))
+                        parts.append((next_queue, [destination_id, queue]))
+        return Survey(sorted(lanes), [each for each, row in found.items() if row[3] is not None])
+
+    def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
+        """Lease up to ``rows`` due deliveries of the lane, or ``size`` bytes, and return them sorted by id."""
+
+        def claim() -> list[ClaimedDelivery]:
+            with self._transaction() as cursor:
+                where: list[Any] = [lane.destination_id, lane.queue, lane.niceness]
+                cursor.execute(self._sql(DUE, rows=rows), where)
+                return self._lease(cursor, _within(cursor.fetchall(), size), lease)
+
+        return self.database.retrying(claim)
+
+    def claim_successors(
+        self, lane: Lane, heads: Sequence[ClaimedDelivery], rows: int, size: int, lease: Lease
+    ) -> list[ClaimedDelivery]:
+        """Lease the blocked deliveries that directly follow ``heads``, which are under the same lease.
+
+        They stay blocked. The caller must handle those of one ordering key in order, and release the rest of
+        them if one does not finish.
+        """
+        keys = [(lane.destination_id, each.ordering_key) for each in heads[:rows]]
+        sql = self._sql(_SUCCESSORS, rows=rows // len(keys))
+
+        def claim() -> list[ClaimedDelivery]:
+            with self._transaction() as cursor:
+                cursor.execute(self._sql(_BLOCKERS), [json.dumps(keys)])
+                blocked = {key for key, dead_id in cursor.fetchall() if dead_id is not None}
+                parts = [(sql, [lane.queue, *key]) for key in keys if key[1] not in blocked]
+                found = sorted(_union(cursor, parts))
+                free = _within([row for row in found if row[3]], size)
+                locked = self._on(cursor, _LOCK_FREE, free).fetchall() if free else []
+                return self._lease(
+                    cursor, _without_gaps(found, {each for (each,) in locked}), lease
+                )
+
+        return self.database.retrying(claim)
+
+    def _lease(self, cursor: CursorWrapper, ids: list[int], lease: Lease) -> list[ClaimedDelivery]:
+        if not ids:
+            return []
+        self._on(cursor, _LEASE, ids, lease.token.hex, lease.seconds, lease.leased_by)
+        return claimed_deliveries(self._on(cursor, _READ, ids).fetchall(), lease.token)
+
+    def start(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
+        """Commit that the handler starts on these deliveries. Return False if a lease was lost.
+
+        A single delivery has its attempt counted now, so that it counts even if the process dies. In a batch
+        nobody could tell which delivery caused that, so nothing is counted.
+        """
+        count = self.database.retrying(
+            lambda: self._change(START, deliveries, attempt_of(deliveries))
+        )
+        return count == len(deliveries)
+
+    def finish(
+        self, deliveries: Sequence[ClaimedDelivery], then_start: ClaimedDelivery | None = None
+    ) -> tuple[bool, bool]:
+        """Mark the deliveries as done and ``then_start`` as started, in the caller's transaction if there is one.
+
+        Return whether all deliveries still had their lease, and whether ``then_start`` did. If the first is
+        False, roll the transaction back.
+        """
+        is_held = self._change(FINISH, deliveries, attempt_of(deliveries)) == len(deliveries)
+        if not is_held or then_start is None:
+            return is_held, False
+        return True, self._change(START, [then_start], attempt_of([then_start])) == 1
+
+    def retry(
+        self, delivery: ClaimedDelivery, delay: timedelta, failures: int, reason: str
+    ) -> bool:
+        """Make the delivery due again after the delay. Return False if the lease was lost."""
+        seconds = min(max(delay, timedelta(0)), _LONGEST_DELAY).total_seconds()
+        params = (seconds, failures, _storable(reason))
+        return self.database.retrying(lambda: self._change(_RETRY, [delivery], *params)) == 1
+
+    def end(
+        self, delivery: ClaimedDelivery, status: DeliveryStatus, attempts: int, reason: str
+    ) -> bool:
+        """Mark the delivery as dead or discarded. Return False if the lease was lost."""
+        params = (status.value, attempts, _storable(reason))
+        return self.database.retrying(lambda: self._change(_END, [delivery], *params)) == 1
+
+    def release(self, deliveries: Sequence[ClaimedDelivery]) -> None:
+        """End the lease of those deliveries that have not started, and wake the workers."""
+        if self.database.retrying(lambda: self._change(_RELEASE, deliveries)):
+            self.wake()
+
+    def undo_start(self, delivery: ClaimedDelivery) -> None:
+        """Take back the first start of a delivery whose handler was not called after all."""
+        self.database.retrying(lambda: self._change(_UNDO_START, [delivery]))
+
+    def extend(self, deliveries: Sequence[ClaimedDelivery], seconds: float) -> None:
+        """Make the lease of the deliveries end this many seconds from now."""
+        self.database.retrying(lambda: self._change(_EXTEND, deliveries, seconds))
+
+    def held(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
+        """Return the ids of the deliveries that still have their lease."""
+        with self.database.connection.cursor() as cursor:
+            ids = [each.id for each in deliveries]
+            self._on(cursor, _HELD, ids, after=[deliveries[0].token.hex])
+            return {row_id for (row_id,) in cursor.fetchall()}
+
+    def wake(self) -> None:  # noqa: B027 - only PostgreSQL can
+        """Wake sleeping workers when the current transaction commits, if the database can do that."""
+
+    def listener(self) -> WorkListener | None:
+        """Return a new listener that ``wake`` wakes, or None if workers have to poll."""
+        return None
+
+    @property
+    def can_settle_with_effect(self) -> bool:
+        """Whether a handler's transaction can update a row whose lease was extended after it began."""
+        return True
+
+    def _change(self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any) -> int:
+        """Run an UPDATE that is fenced by the deliveries' common lease, and return the number of rows."""
+        with self.database.connection.cursor() as cursor:
+            ids, token = [each.id for each in deliveries], deliveries[0].token.hex
+            return int(self._on(cursor, sql, ids, *params, after=[token]).rowcount)
+
+    def _on(
+        self,
+        cursor: CursorWrapper,
+        sql: str,
+        ids: Collection[int],
+        *params: Any,
+        after: Sequence[Any] = (),
+    ) -> CursorWrapper:
+        """Run a statement for these ids. ``params`` come before the ids in it, and ``after`` behind them."""
+        listed = f"id IN ({', '.join(map(str, ids))})"
+        cursor.execute(self._sql(sql).replace(IDS, listed), [*params, *after])
+        return cursor
+
+    @contextmanager
+    def _transaction(self) -> Iterator[CursorWrapper]:
+        with self.database.transaction() as cursor:
+            yield cursor
+
+    def _sql(self, template: str, **words: object) -> str:
+        if words:
+            return template.format(**{**self._words, **words})
+        if template not in self._statements:
+            self._statements[template] = template.format(**self._words)
+        return self._statements[template]
+
+    @cached_property
+    def _words(self) -> dict[str, str]:
+        quote = self.database.quote
+        words = {
+            "table": quote(Delivery._meta.db_table),
+            "destinations": quote(Destination._meta.db_table),
+            "outbox": self.database.table,
+            "ids": IDS,
+            "new_columns": ", ".join(NewDelivery._fields),
+            "message_columns": ", ".join(f"message.{column}" for column in MESSAGE_COLUMNS),
+            "until_not_before": self._seconds_until("not_before"),
+            "until_available": self._seconds_until("available_at"),
+            "age": f"-{self._seconds_until('anchor.created_at')}",
+            "is_blocked": self._has_status("blocked"),
+            "still_blocked": "status = 'blocked'",
+            "of_destination": "destination_id = %s",
+            "flagged_order": "id",
+            "lane_order": "queue, niceness, available_at",
+            "first_by": "id",
+            "may_unblock": "may_unblock",
+            **dict.fromkeys(("primary", "due_index", "order_index", "unblock_index"), ""),
+            **dict.fromkeys(("for_update", "skip_locked", "no_merge"), ""),
+            **self._dialect(),
+        }
+        for status, more in (("blocked", ""), ("pending", ""), ("dead", " AND blocks_when_dead")):
+            condition = self._has_status(status) + more
+            words[f"first_{status}"] = FIRST.format(condition=condition, **words)
+        return words
+
+    def _has_status(self, status: str) -> str:
+        return f"status = '{status}'"
+
+    @abstractmethod
+    def _dialect(self) -> dict[str, str]:
+        """Return the pieces of SQL in which this database differs."""
+
+    @abstractmethod
+    def _seconds_until(self, column: str) -> str:
+        """Return the SQL for the seconds from now until the column's time."""
+
+
+def attempt_of(deliveries: Sequence[ClaimedDelivery]) -> int | None:
+    """Return the number of the attempt on a single delivery, or None for a batch."""
+    return deliveries[0].failures + 1 if len(deliveries) == 1 else None
+
+
+def ordering_keys(rows: Sequence[NewDelivery]) -> list[tuple[int, int]]:
+    """Return the distinct pairs of destination id and ordering key."""
+    return list(
+        {(row.destination_id, row.ordering_key) for row in rows if row.ordering_key is not None}
+    )
+
+
+def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[ClaimedDelivery]:
+    """Turn rows of ``CLAIMED`` and ``MESSAGE_COLUMNS`` into deliveries, sorted by id."""
+    # Two partitions of the outbox can hold the same message id.
+    by_id = {row[0]: row for row in rows}
+    found = [(row[0], row[2] + 1, 0, None, "", *row[9:]) for row in by_id.values() if row[9]]
+    messages = {each.row_id: each.message for each in claimed_rows(found)}
+    return [
+        ClaimedDelivery(
+            id=row_id,
+            token=token,
+            destination_id=row[1],
+            failures=row[2],
+            ordering_key=row[3],
+            blocks_when_dead=bool(row[4]),
+            was_interrupted=bool(row[5]),
+            was_attempted=bool(row[6]),
+            age=float(row[7]),
+            has_successor=bool(row[8]),
+            message=messages.get(row_id),
+        )
+        for row_id, row in sorted(by_id.items())
+    ]
+
+
+def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> list[Any]:
+    """Run the SELECT statements in as few round trips as possible, and return all their rows."""
+    rows: list[Any] = []
+    for start in range(0, len(parts), _UNION_PARTS):
+        some = parts[start : start + _UNION_PARTS]
+        params = [each for _, values in some for each in values]
+        cursor.execute(" UNION ALL ".join(sql for sql, _ in some), params)
+        rows += cursor.fetchall()
+    return rows
+
+
+def _within(rows: Sequence[Sequence[Any]], size: int) -> list[int]:
+    """Return the ids of the first rows whose sizes add up to at most ``size``, and at least one."""
+    ids: list[int] = []
+    for row in rows:
+        size -= row[1]
+        if ids and size < 0:
+            break
+        ids.append(row[0])
+    return ids
+
+
+def _without_gaps(successors: Sequence[Sequence[Any]], available: set[int]) -> list[int]:
+    """Return the ids that are available and do not follow an unavailable one with the same ordering key."""
+    ids, stopped = [], set()
+    for row_id, _size, key, _is_free in successors:
+        if row_id in available and key not in stopped:
+            ids.append(row_id)
+        else:
+            stopped.add(key)
+    return ids

@@ -1,0 +1,335 @@
+"""What the statements for deliveries need on each database."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any, Final
+
+from django.db import Error as DatabaseError
+from django.db.backends.utils import CursorWrapper
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
+from django_outbox.databases.base import AUTOCOMMIT_IS_OFF, CLAIM_LOCK_TIMEOUT, WorkListener
+from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
+from django_outbox.databases.connecting import leads_to_server
+from django_outbox.databases.errors import is_void_plan
+from django_outbox.databases.listening import PostgreSQLListener, channel_of
+from django_outbox.databases.round_trip import PreparedStatements, run_together
+from django_outbox.deliveries.store import (
+    CLAIMED,
+    DUE,
+    FINISH,
+    FREE,
+    IDS,
+    LOCK_DESTINATIONS,
+    NEXT,
+    START,
+    TAKE,
+    ClaimedDelivery,
+    DeliveryStore,
+    Lane,
+    NewDelivery,
+    Survey,
+    attempt_of,
+    claimed_deliveries,
+    ordering_keys,
+)
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+
+#: The condition of the index on ordering keys. A query has to repeat it for the index to be usable.
+_IN_ORDER_INDEX: Final = "(status = 'pending' OR status = 'blocked' OR status = 'dead')"
+
+
+def store_for(alias: str | None = None) -> DeliveryStore:
+    """Return the deliveries of this database, by default the outbox's.
+
+    Raises ``ImproperlyConfiguredOutbox`` if the database cannot hold deliveries.
+    """
+    return _store(database_for(alias or outbox_alias()))
+
+
+@lru_cache(maxsize=64)
+def _store(database: Database) -> DeliveryStore:
+    match database.vendor:
+        case "postgresql":
+            return PostgreSQLStore(database)
+        case "mysql":
+            return MySQLStore(database)
+        case "sqlite":
+            return SQLiteStore(database)
+    raise ImproperlyConfiguredOutbox(
+        f"The database transport needs PostgreSQL, MySQL, MariaDB or SQLite, but the database"
+        f" {database.alias!r} is {database.vendor}. Use a broker or the local publisher instead."
+    )
+
+
+class SQLiteStore(DeliveryStore):
+    """SQLite has one writer at a time, so no row has to be locked."""
+
+    def _dialect(self) -> dict[str, str]:
+        return {
+            "now": sqlite.NOW,
+            "later": sqlite.NOW_PLUS.format(seconds="printf('%%+.3f seconds', %s)"),
+            "keys": """(
+                SELECT json_extract(value, '$[0]') AS destination_id,
+                    json_extract(value, '$[1]') AS ordering_key
+                FROM json_each(%s)
+            ) AS anchor""",
+            "on_conflict": "ON CONFLICT DO NOTHING",
+            "primary": "NOT INDEXED",
+            "due_index": "INDEXED BY django_outbox_delivery_due",
+            "order_index": "INDEXED BY django_outbox_delivery_order",
+            "unblock_index": "INDEXED BY django_outbox_delivery_unblock",
+            # The index has one of these two conditions, depending on the Django that created it.
+            "may_unblock": "may_unblock AND may_unblock = 1",
+        }
+
+    def _has_status(self, status: str) -> str:
+        return f"status = '{status}' AND {_IN_ORDER_INDEX}"
+
+    def _seconds_until(self, column: str) -> str:
+        return f"round((julianday({column}) - julianday('NOW')) * 86400.0, 3)"
+
+
+class MySQLStore(DeliveryStore):
+    """MySQL and MariaDB lock every row that a statement reads, so each statement names its index."""
+
+    def _dialect(self) -> dict[str, str]:
+        return {
+            "now": mysql.NOW,
+            "later": f"{mysql.NOW} + INTERVAL ROUND(%s * 1000000) MICROSECOND",
+            "keys": """JSON_TABLE(%s, '$[*]' COLUMNS (
+                destination_id BIGINT PATH '$[0]', ordering_key BIGINT PATH '$[1]'
+            )) AS anchor""",
+            "on_conflict": "ON DUPLICATE KEY UPDATE id = id",
+            "may_unblock": "may_unblock = TRUE",
+            "for_update": "FOR UPDATE",
+            "skip_locked": "FOR UPDATE SKIP LOCKED",
+            "primary": "FORCE INDEX (PRIMARY)",
+            "due_index": "FORCE INDEX (django_outbox_delivery_due)",
+            "order_index": "FORCE INDEX (django_outbox_delivery_order)",
+            "unblock_index": "FORCE INDEX (django_outbox_delivery_unblock)",
+        }
+
+    def _seconds_until(self, column: str) -> str:
+        return f"(TIMESTAMPDIFF(MICROSECOND, {mysql.NOW}, {column}) / 1e6)"
+
+    @property
+    def can_settle_with_effect(self) -> bool:
+        self.database.connection.ensure_connection()
+        return compat.is_read_committed(self.database.connection)
+
+
+# Settings for one transaction. Indexes are walked in their order whatever the statistics say, because those of
+# a queue are always out of date. The commit does not wait for the disk: a lost claim is repeated, and a lost
+# fan-out takes the relay's later stamp with it, so it is repeated too.
+_SETTINGS: Final = f"""
+SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
+    set_config('idle_in_transaction_session_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
+    set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
+    set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
+    set_config('synchronous_commit', 'off', TRUE)
+"""
+_READ_COMMITTED: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+_ANY_ID: Final = "id = ANY(%s::bigint[])"
+_FIRST_AFTER: Final = f"""LATERAL (
+    SELECT queue, niceness, available_at FROM {{table}}
+    WHERE status = 'pending' AND destination_id = previous.id AND {FREE} AND <after>
+    ORDER BY queue, niceness, available_at LIMIT 1
+) AS first"""
+_SURVEY: Final = f"""
+WITH RECURSIVE destination AS MATERIALIZED (
+    SELECT id, name, not_before FROM {{destinations}}
+    WHERE kind = %s AND name IN (SELECT json_array_elements_text(%s::json))
+), lane AS (
+    SELECT previous.*, first.* FROM destination AS previous, {
+    _FIRST_AFTER.replace("<after>", "TRUE")
+}
+    UNION ALL
+    SELECT id, name, not_before, first.* FROM lane AS previous, {
+    _FIRST_AFTER.replace("<after>", "(queue, niceness) > (previous.queue, previous.niceness)")
+}
+)
+SELECT id, name, queue, niceness, date_part('epoch', greatest(available_at, not_before) - {{now}}) FROM lane
+UNION ALL
+SELECT id, name, NULL, NULL, NULL FROM destination WHERE (
+    SELECT id FROM {{table}} WHERE may_unblock AND destination_id BETWEEN destination.id AND destination.id
+    ORDER BY destination_id, id LIMIT 1
+) IS NOT NULL
+"""
+_CLAIM: Final = f"""
+WITH due AS MATERIALIZED ({DUE}), anchor AS (
+    UPDATE {{table}} SET {TAKE}
+    WHERE id = ANY(ARRAY(
+        SELECT id FROM (
+            SELECT id, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) AS running FROM due
+        ) AS summed
+        WHERE running <= %s OR running = size
+    ))
+    RETURNING *
+)
+SELECT {CLAIMED}, message.* FROM anchor LEFT JOIN LATERAL (
+    SELECT {{message_columns}} FROM {{outbox}} AS message WHERE message_id = anchor.message_id LIMIT 1
+) AS message ON TRUE
+"""
+_INSERT: Final = """
+INSERT INTO {table} ({new_columns}, status)
+SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
+    (value->>5)::smallint, (value->>6)::bigint, (value->>7)::boolean,
+    CASE WHEN value->>6 IS NULL THEN 'pending' ELSE 'blocked' END
+FROM jsonb_array_elements(%s::jsonb)
+WHERE (value->>0)::bigint = ANY(ARRAY(SELECT id FROM {destinations} WHERE id = ANY(%s::bigint[])))
+ON CONFLICT DO NOTHING
+"""
+# A locked successor is not one of the new rows, so an earlier change has set ``may_unblock`` for it.
+_PROMOTE: Final = f"""
+UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
+    SELECT id FROM {{table}}
+    WHERE id = ANY(ARRAY(SELECT next_id FROM ({NEXT}) AS next)) AND {{still_blocked}} {{skip_locked}}
+))
+"""
+_WAKE: Final = f"""SELECT pg_notify({channel_of("'{table}'::regclass::oid")}, '')"""
+_COUNTED: Final = "WITH changed AS ({} RETURNING 1) SELECT count(*) FROM changed"
+_FINISH_AND_START: Final = f"""
+WITH finished AS ({FINISH} RETURNING 1), started AS ({START} RETURNING 1)
+SELECT (SELECT count(*) FROM finished), (SELECT count(*) FROM started)
+"""
+_MESSAGE_AS: Final = {
+    "payload": "message.payload::text",
+    "headers": "message.headers::text",
+    "created_at": "(extract(epoch FROM message.created_at) * 1000000)::bigint",
+}
+
+
+class PostgreSQLStore(DeliveryStore):
+    """On PostgreSQL each step between a commit and its handler is one round trip of prepared statements."""
+
+    def __init__(self, database: Database) -> None:
+        super().__init__(database)
+        self._prepared = PreparedStatements()
+
+    def insert(self, rows: Sequence[NewDelivery]) -> None:
+        ids = _array({row.destination_id for row in rows})
+        values = json.dumps([(row[0], row.message_id.hex, *row[2:]) for row in rows])
+        statements, params = [self._sql(LOCK_DESTINATIONS), self._sql(_INSERT)], [ids, values, ids]
+        if keys := ordering_keys(rows):
+            statements.append(self._sql(_PROMOTE))
+            params.append(json.dumps(keys))
+        statements.append(self._sql(_WAKE) if self._notifies else "SELECT 1")
+        self.database.retrying(lambda: self._run(statements, params))
+
+    def survey(self, kind: str, names: Collection[str]) -> Survey:
+        rows = self._run([self._sql(_SURVEY)], [kind, json.dumps(list(names))])
+        lanes = [Lane(*row) for row in rows if row[2] is not None]
+        return Survey(lanes, [row[0] for row in rows if row[2] is None])
+
+    def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
+        params = [lane.destination_id, lane.queue, lane.niceness, rows]
+        params += [lease.token.hex, lease.seconds, lease.leased_by, size]
+        found = self.database.retrying(lambda: self._run([self._sql(_CLAIM)], params))
+        return claimed_deliveries(found, lease.token)
+
+    def start(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
+        statement, params = _COUNTED.format(self._sql(START)), _fenced(deliveries)
+        [(count,)] = self.database.retrying(lambda: self._run([statement], params))
+        return bool(count == len(deliveries))
+
+    def finish(
+        self, deliveries: Sequence[ClaimedDelivery], then_start: ClaimedDelivery | None = None
+    ) -> tuple[bool, bool]:
+        params = _fenced(deliveries)
+        params += _fenced([then_start]) if then_start else [None, "{}", None]
+        [(finished, started)] = self._run([self._sql(_FINISH_AND_START)], params)
+        return finished == len(deliveries), started == 1
+
+    def wake(self) -> None:
+        if self._notifies:
+            with self.database.connection.cursor() as cursor:
+                cursor.execute(self._sql(_WAKE))
+
+    def listener(self) -> WorkListener | None:
+        if not (self._notifies and self.database.supports_notify):
+            return None
+        return PostgreSQLListener(self.database.alias, self._words["table"], announces=False)
+
+    @property
+    def can_settle_with_effect(self) -> bool:
+        return compat.sees_later_commits(self.database.connection)
+
+    @property
+    def _notifies(self) -> bool:
+        return outbox_settings().wakeup != "poll"
+
+    def _run(self, statements: Sequence[str], params: Sequence[Any]) -> list[tuple[Any, ...]]:
+        """Run the statements in one round trip and one transaction, and return the rows of the last one."""
+        connection = self.database.connection
+        is_ours = not compat.in_atomic_block(connection)
+        if is_ours and not connection.get_autocommit():
+            raise ImproperlyConfiguredOutbox(AUTOCOMMIT_IS_OFF.format(alias=self.database.alias))
+        commands = [_SETTINGS] if is_ours else []
+        commands += [each.replace(IDS, _ANY_ID) for each in statements]
+        with connection.cursor() as cursor:
+            driver, prepared = connection.connection, self._prepared
+            # Poolers are the reason for WAKEUP = "poll", and they do not keep prepared statements.
+            if prepared.is_new(driver) and not (self._notifies and leads_to_server(connection)):
+                prepared.give_up(driver)
+            commands = prepared.commands(driver, commands)
+            try:
+                rows = run_together(cursor, [_READ_COMMITTED] * is_ours + commands, params)
+            except DatabaseError as error:
+                if is_void_plan(error) and prepared.give_up(driver) and is_ours:
+                    return self._run(statements, params)
+                raise
+        prepared.mark_prepared(driver)
+        return rows
+
+    @contextmanager
+    def _transaction(self) -> Iterator[CursorWrapper]:
+        is_ours = not self.database.is_in_transaction
+        with self.database.transaction() as cursor:
+            if is_ours:
+                run_together(cursor, [_READ_COMMITTED, _SETTINGS], ())
+            yield cursor
+
+    def _dialect(self) -> dict[str, str]:
+        # There are no index hints. With BETWEEN in place of "=", only the intended index has the order that
+        # a query asks for, and with an expression in place of the column no index on the status applies.
+        return {
+            "now": "statement_timestamp()",
+            "later": "statement_timestamp() + %s::float8 * INTERVAL '1 second'",
+            "keys": """(
+                SELECT (value->>0)::bigint AS destination_id, (value->>1)::bigint AS ordering_key
+                FROM jsonb_array_elements(%s::jsonb)
+            ) AS anchor""",
+            "no_merge": "OFFSET 0",
+            "first_by": "status, id",
+            "still_blocked": "status || '' = 'blocked'",
+            "of_destination": "destination_id = ANY(ARRAY[%s::bigint])",
+            "flagged_order": "destination_id, id",
+            "for_update": "FOR NO KEY UPDATE",
+            "skip_locked": "FOR UPDATE SKIP LOCKED",
+            "rows": "%s",
+            "message_columns": ", ".join(
+                _MESSAGE_AS.get(column, f"message.{column}") for column in MESSAGE_COLUMNS
+            ),
+        }
+
+    def _has_status(self, status: str) -> str:
+        return f"status BETWEEN '{status}' AND '{status}' AND {_IN_ORDER_INDEX}"
+
+    def _seconds_until(self, column: str) -> str:
+        return f"date_part('epoch', {column} - statement_timestamp())"
+
+
+def _array(ids: Collection[int]) -> str:
+    return f"{{{','.join(map(str, ids))}}}"
+
+
+def _fenced(deliveries: Sequence[ClaimedDelivery]) -> list[Any]:
+    """Return the parameters of ``START`` and ``FINISH``."""
+    ids = _array([each.id for each in deliveries])
+    return [attempt_of(deliveries), ids, deliveries[0].token.hex]

@@ -1,0 +1,92 @@
+"""The database as a transport: create a delivery for each stored consumer of a message's topic."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
+
+from django.db import Error as DatabaseError
+
+from django_outbox.databases.errors import is_unmigrated
+from django_outbox.deliveries.fan_out import fan_out
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs import class_name
+from django_outbox.messages import Message
+from django_outbox.models import DestinationKind
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.routing import matches
+
+__all__ = ["DatabasePublisher"]
+
+_OPTION = "WITHOUT_CONSUMER"
+_CHOICES = ("reject", "confirm")
+
+
+class DatabasePublisher(InProcessPublisher):
+    """Confirms a message once each of its consumers has a delivery.
+
+    The consumers are read from the database and not from this process's code, which may be older than that of
+    the workers. If no stored consumer handles a topic, its messages are unroutable: they wait, and end up dead
+    after ``OUTBOX["UNROUTABLE_TIMEOUT"]``. The option ``{"WITHOUT_CONSUMER": "confirm"}`` drops them instead.
+    """
+
+    option_names = (_OPTION,)
+    creates_deliveries: ClassVar[bool] = True
+    """Tells the relay to hand over a whole batch in one call, and to keep the messages in the outbox."""
+
+    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
+        super().__init__(alias, options)
+        self._choice = options.get(_OPTION, "reject")
+        if self._choice not in _CHOICES:
+            raise ImproperlyConfiguredOutbox(" ".join(_wrong_choice(alias)))
+
+    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
+        """Create the deliveries of all messages in one transaction, in the order of the messages."""
+        try:
+            stored = store_for().destinations(DestinationKind.CONSUMER)
+            by_topic = {
+                topic: [
+                    destination_id
+                    for destination_id, patterns in stored
+                    if any(matches(pattern, topic) for pattern in patterns)
+                ]
+                for topic in {message.topic for message in messages}
+            }
+            fan_out((message, by_topic[message.topic]) for message in messages)
+        except (DatabaseError, ImproperlyConfiguredOutbox) as error:
+            reason = _reason(error)
+            return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]
+        return [self._receipt(message, bool(by_topic[message.topic])) for message in messages]
+
+    @classmethod
+    def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
+        """Return the problems with the options, as (problem, hint)."""
+        problems = super().check(alias, options)
+        if options.get(_OPTION, "reject") not in _CHOICES:
+            problems.append(_wrong_choice(alias))
+        return problems
+
+    def _receipt(self, message: Message, has_consumers: bool) -> Receipt:
+        if has_consumers or self._choice == "confirm":
+            return Receipt(message.id, Outcome.CONFIRMED)
+        reason = (
+            "no stored consumer handles the topic: declare one in consumers.py and run migrate,"
+            f" or set OUTBOX['PUBLISHERS'][{self.alias!r}][{_OPTION!r}] to 'confirm'"
+        )
+        return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, ImproperlyConfiguredOutbox):
+        return str(error)
+    if is_unmigrated(error):
+        return "the tables for deliveries do not exist: run migrate"
+    return f"the deliveries could not be written ({class_name(error.__cause__ or error)})"
+
+
+def _wrong_choice(alias: str) -> tuple[str, str]:
+    return (
+        f"OUTBOX['PUBLISHERS'][{alias!r}][{_OPTION!r}] must be 'reject' or 'confirm'.",
+        "'reject' keeps a message that no consumer handles, and 'confirm' drops it.",
+    )
