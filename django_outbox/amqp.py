@@ -7,7 +7,6 @@ while the caller can still react. It does not import a client library.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,19 +15,12 @@ from typing import Any, Final, Protocol
 from zlib import crc32
 
 from django_outbox.cloudevents import (
-    BATCH_CONTENT_TYPE,
-    NO_DATA,
     PREFIXES,
-    STRUCTURED_CONTENT_TYPES,
     attributes_of,
     header_value,
-    is_json,
-    media_type,
-    message_from,
-    parse_structured,
+    read_event,
     split_headers,
 )
-from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message
 
 #: The maximum size in UTF-8 bytes of an AMQP short string (section 4.2.5.3). Topics, ids, the
@@ -62,10 +54,6 @@ BUCKETS: Final = tuple(f"{OWN_PREFIX}bucket-{number}" for number in range(64))
 _OWN_PREFIXES: Final = (*(prefix.lower() for prefix in PREFIXES), OWN_PREFIX)
 
 
-#: The content encodings with which producers label Unicode text or an unencoded body.
-_UNICODE: Final = frozenset(
-    {"", "utf-8", "utf8", "ascii", "us-ascii", "identity", "binary", "7bit", "8bit", "utf-16"}
-)
 #: A timestamp above this value is read as milliseconds. In seconds, it would be the year 5138.
 _LAST_SECOND: Final = 100_000_000_000
 
@@ -165,25 +153,20 @@ def from_amqp(
     """
     received = properties.headers if isinstance(properties.headers, Mapping) else {}
     attributes, others = split_headers(received)
-    own = received_headers(others)
-    text = _body_text(properties, body)
-    if properties.content_type != JSON_CONTENT_TYPE:
-        content_type = media_type(str(properties.content_type or ""))
-        if content_type.startswith(BATCH_CONTENT_TYPE):
-            raise MalformedMessage(
-                "content_type", "is a batch of CloudEvents; send each event separately"
-            )
-        if content_type in STRUCTURED_CONTENT_TYPES:
-            return parse_structured(text, own, attempt=attempt)
-        if text and not is_json(properties.content_type):
-            raise MalformedMessage("content_type", "is not JSON")
     attributes.setdefault("id", properties.message_id)
     attributes.setdefault("type", properties.type or routing_key)
     attributes.setdefault("correlationid", properties.correlation_id)
     attributes.setdefault("source", properties.app_id)
     if "time" not in attributes:
         attributes["time"] = _timestamp(properties.timestamp)
-    return message_from(attributes, text or NO_DATA, own, attempt=attempt)
+    return read_event(
+        attributes,
+        received_headers(others),
+        body,
+        properties.content_type,
+        properties.content_encoding,
+        attempt=attempt,
+    )
 
 
 def header_problem(name: str, value: object) -> str | None:
@@ -299,17 +282,6 @@ def _header_size(name: str, value: object) -> int:
     if isinstance(value, bool):
         return size + 2
     return size + (1 if value is None else 9)
-
-
-def _body_text(properties: ReceivedProperties, body: bytes) -> str:
-    encoding = str(properties.content_encoding or "").strip().lower().replace("_", "-")
-    if encoding not in _UNICODE:
-        raise MalformedMessage("content_encoding", "is not UTF-8")
-    try:
-        # Clients on Windows write a byte order mark, and some of them UTF-16.
-        return body.decode(json.detect_encoding(body))
-    except UnicodeDecodeError:
-        raise MalformedMessage("body", "is not UTF-8") from None
 
 
 def _timestamp(value: object) -> datetime | None:

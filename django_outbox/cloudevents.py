@@ -87,6 +87,10 @@ _SPACE = re.compile(r"[ \t\n\r]*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 #: The attributes that are read. The names of other attributes never appear in an error.
 _READ: Final = frozenset(ATTRIBUTES)
+#: The content encodings with which producers label Unicode text or an unencoded body.
+_UNICODE: Final = frozenset(
+    {"", "utf-8", "utf8", "ascii", "us-ascii", "identity", "binary", "7bit", "8bit", "utf-16"}
+)
 #: Maps the header names that this library writes to their attribute names.
 _AS_WRITTEN: Final = {f"{PREFIXES[0]}{name}": name for name in ATTRIBUTES}
 
@@ -200,6 +204,43 @@ def message_from(
         attempt=attempt,
         event_id=event_id,
     )
+
+
+def read_event(
+    attributes: Mapping[str, object],
+    headers: Mapping[str, HeaderValue],
+    body: bytes,
+    content_type: object = None,
+    content_encoding: object = None,
+    *,
+    attempt: int = 1,
+) -> Message:
+    """Return the message in a received event, which is in binary or in structured form.
+
+    Raises ``MalformedMessage``, which names the part that is wrong. The body is not parsed in binary form.
+    """
+    text = _body_text(body, content_encoding)
+    if content_type != JSON_CONTENT_TYPE:
+        found = media_type(str(content_type or ""))
+        if found.startswith(BATCH_CONTENT_TYPE):
+            raise MalformedMessage(
+                "content_type", "is a batch of CloudEvents; send each event separately"
+            )
+        if found in STRUCTURED_CONTENT_TYPES:
+            return parse_structured(text, headers, attempt=attempt)
+        if text and not is_json(content_type):
+            raise MalformedMessage("content_type", "is not JSON")
+    return message_from(attributes, text or NO_DATA, headers, attempt=attempt)
+
+
+def _body_text(body: bytes, encoding: object) -> str:
+    if str(encoding or "").strip().lower().replace("_", "-") not in _UNICODE:
+        raise MalformedMessage("content_encoding", "is not UTF-8")
+    try:
+        # Clients on Windows write a byte order mark, and some of them write UTF-16.
+        return body.decode(json.detect_encoding(body))
+    except UnicodeDecodeError:
+        raise MalformedMessage("body", "is not UTF-8") from None
 
 
 def split_headers(

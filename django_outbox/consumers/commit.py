@@ -6,8 +6,10 @@ It distinguishes an error in an ``on_commit`` callback from a failed commit.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TypeAlias
 
 from django_outbox.databases import Database
 from django_outbox.exceptions import is_interrupt
@@ -15,6 +17,20 @@ from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.messages import Message
 
 logger = logging.getLogger("django_outbox.consumers")
+
+#: Takes the messages of a transaction and its database alias. If it raises, the transaction is rolled back.
+Hook: TypeAlias = Callable[[Sequence[Message], str], object]
+_hook: ContextVar[tuple[str, Hook] | None] = ContextVar("django_outbox_commit_hook", default=None)
+
+
+@contextmanager
+def before_commit(consumer: str, hook: Hook) -> Iterator[None]:
+    """Call the hook at the end of each effect transaction that this consumer opens in the block."""
+    token = _hook.set((consumer, hook))
+    try:
+        yield
+    finally:
+        _hook.reset(token)
 
 
 @contextmanager
@@ -34,12 +50,17 @@ def effect_transaction(
         nonlocal is_committed
         is_committed = True
 
+    hook = _hook.get()
+    # A handler may process other messages itself, and the hook is not meant for those.
+    token = _hook.set(None) if hook else None
     try:
         with database.atomic():
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)
             yield
+            if hook and hook[0] == consumer:
+                hook[1](messages, database.alias)
     except BaseException as error:
         if not is_committed or is_interrupt(error):
             raise
@@ -62,3 +83,6 @@ def effect_transaction(
                 "raised_at": raised_at(error),
             },
         )
+    finally:
+        if token:
+            _hook.reset(token)

@@ -216,6 +216,8 @@ def _extra(event: str, consumer: Consumer, message: Message, **more: str) -> dic
 
 #: How long to postpone a message that another worker may still be processing.
 _ASK_AGAIN: Final = timedelta(seconds=5)
+#: The result of an attempt that killed its worker.
+PROCESS_ENDED: Final = Failed(Failure.RAISED, "its worker's process ended")
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +262,7 @@ class AttemptRecord:
             return attempt, Processed.DUPLICATE
         if not self.is_kept:
             self._delete()
-        return attempt, Failed(Failure.RAISED, "its worker's process ended")
+        return attempt, PROCESS_ENDED
 
     @contextmanager
     def recorded(self, attempt: int) -> Iterator[None]:

@@ -1,0 +1,309 @@
+"""Decode a source's items, run their consumers, and decide how each item is settled."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import lru_cache
+from time import monotonic
+from typing import Final, TypeAlias
+from uuid import UUID
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.commit import before_commit
+from django_outbox.consumers.delivery import (
+    PROCESS_ENDED,
+    AttemptRecord,
+    deliver,
+    deliver_batch,
+    dispose,
+    dispose_unknown,
+    retry_policy,
+)
+from django_outbox.consumers.inbox import database_answers, inbox_alias
+from django_outbox.consumers.policy import (
+    Ack,
+    Disposition,
+    GiveUp,
+    Postpone,
+    Processed,
+    Result,
+    RetryLater,
+    combined,
+)
+from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.exceptions import MalformedMessage, PostponeMessage
+from django_outbox.messages import Message
+from django_outbox.signals import message_unwanted, notify
+from django_outbox.tenants import tenant_of
+from django_outbox.transports.base import (
+    Incoming,
+    Leased,
+    Source,
+    SourceUnavailable,
+    Timed,
+    Transactional,
+)
+
+logger = logging.getLogger("django_outbox.consumers")
+
+#: Acknowledges an item for which no handler ran.
+SKIP: Final = Ack(Processed.DUPLICATE)
+_NO_HOOK: Final = nullcontext()
+#: How long an item is postponed if its source rolled its transaction back.
+_AFTER_VETO: Final = timedelta(seconds=1)
+#: How many topics without a consumer one worker warns of.
+MAX_WARNED_TOPICS = 1_000
+
+
+@dataclass(slots=True)  # A frozen class is three times slower to create.
+class Received:
+    """An item with its message and the consumers that handle it."""
+
+    item: Incoming
+    message: Message = field(repr=False)
+    consumers: tuple[Consumer, ...]
+
+    @property
+    def is_ordered(self) -> bool:
+        """Return whether a failure blocks the later items with the same ordering key."""
+        return self.item.ordering_key is not None and not self.item.retries_may_reorder
+
+    @property
+    def is_for_batches(self) -> bool:
+        """Return whether the item may be handled together with others."""
+        item = self.item
+        if not _takes_lists(self.consumers) or item.redelivered or item.crashed:
+            return False
+        # If order matters, all consumers finish a message before any of them gets the next one.
+        return not (self.is_ordered and len(self.consumers) > 1)
+
+    @property
+    def max_attempts(self) -> int:
+        """Return the highest ``max_attempts`` of the consumers."""
+        return max(retry_policy(consumer).max_attempts for consumer in self.consumers)
+
+    @property
+    def identity(self) -> tuple[str, UUID]:
+        """Return a key that is the same when the message is redelivered."""
+        return f"{self.item.queue} {self.item.consumer} {tenant_of(self.message)}", self.message.id
+
+    def at_attempt(self, attempt: int) -> Received:
+        """Return a copy with another attempt number."""
+        return replace(self, message=replace(self.message, attempt=attempt))
+
+
+@dataclass(slots=True)
+class Undecoded:
+    """An item without a message, which is skipped or dead-lettered."""
+
+    item: Incoming
+    disposition: Ack | GiveUp
+
+
+Fetched: TypeAlias = Received | Undecoded
+
+
+class Handlers:
+    """Runs a worker's consumers. It never settles an item: it returns dispositions."""
+
+    def __init__(
+        self,
+        source: Source,
+        consumers: tuple[Consumer, ...],
+        wait_for_database: Callable[[str], bool],
+    ) -> None:
+        """Take a function that waits until a database is back, and returns False if the worker must stop."""
+        self._source, self._consumers = source, consumers
+        self._named = {each.name: (each,) for each in consumers}
+        self._wait_for_database = wait_for_database
+        # isinstance() is slow for protocols, so it is called once.
+        self._leased = source if isinstance(source, Leased) else None
+        self._timed = source if isinstance(source, Timed) else None
+        self._transactional = source if isinstance(source, Transactional) else None
+        self._timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
+        self._warned_topics: set[str] = set()
+        self._slow_consumers: set[str] = set()
+
+    def read(self, item: Incoming) -> Fetched:
+        """Decode the item and find its consumers."""
+        try:
+            message = self._source.decode(item)
+        except MalformedMessage as error:
+            return Undecoded(item, GiveUp(str(error)))
+        if message is None:
+            return Undecoded(item, SKIP)
+        if message.attempt != item.failures + 1:
+            message = replace(message, attempt=item.failures + 1)
+        if item.consumer is not None:
+            return Received(item, message, self._named.get(item.consumer, ()))
+        matching = _matching(self._consumers, message.topic)
+        queue = self._source.queues.get(item.queue)
+        return Received(item, message, queue.readers(matching) if queue else matching)
+
+    def run_alone(self, received: Received) -> list[tuple[Received, Disposition]]:
+        """Handle one item. If it has killed a worker before, count that as a failed attempt instead."""
+        item = received.item
+        if item.crashed and item.failures >= received.max_attempts:
+            return [_without_running(received, item.failures, PROCESS_ENDED)]
+        if not item.redelivered:
+            return self.run([received])
+        name = f"at work from {item.queue}"  # It is stored in the inbox, so it must not change.
+        record = AttemptRecord(received.message, received.consumers, name)
+        if unfinished := record.unfinished(received.max_attempts):
+            return [_without_running(received, *unfinished)]
+        self._source.flush()
+        with record.recorded(received.message.attempt):
+            return self.run([received])
+
+    def run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
+        """Handle the items, and return those that have a disposition, in order.
+
+        If order matters, the items after the first failure have none. No item has one if the worker was
+        stopped, or items were lost, while a database was down.
+        """
+        if self._leased:
+            self._leased.start([each.item for each in batch])
+            batch = [each for each in batch if not self._source.is_lost(each.item)]
+        in_order = any(each.is_ordered for each in batch)
+        while batch:
+            dispositions: list[list[Disposition]] = [[] for _ in batch]
+            decided, down, began = len(batch), "", monotonic()
+            for consumer in batch[0].consumers if len(batch) == 1 else self._consumers:
+                own = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
+                if not own:
+                    continue
+                reached = self._deliver(consumer, [batch[n] for n in own], in_order)
+                for n, disposition in zip(own, reached, strict=not in_order):
+                    dispositions[n].append(disposition)
+                decided = min([decided, *own[len(reached) :]])
+                down = down or _unreachable_database(consumer, reached)
+            if self._timed:
+                self._timed.record_duration(monotonic() - began, len(batch))
+            if not down:
+                return [(batch[n], combined(dispositions[n])) for n in range(decided)]
+            # Nothing is settled, because no other message would succeed either.
+            is_back = self._wait_for_database(down)
+            if not is_back or any(self._source.is_lost(each.item) for each in batch):
+                break
+        return []
+
+    def _deliver(
+        self, consumer: Consumer, batch: Sequence[Received], in_order: bool
+    ) -> list[Disposition]:
+        """Return a disposition for each item, or with ``in_order`` up to the first that is retried."""
+        dispositions: list[Disposition] = []
+        for part in [batch] if consumer.batch else [[each] for each in batch]:
+            began = monotonic()
+            with self._acking_in_transaction(consumer, part):
+                if consumer.batch:
+                    messages = [each.message for each in part]
+                    dispositions += deliver_batch(consumer, messages, in_order=in_order)
+                else:
+                    dispositions.append(deliver(consumer, part[0].message))
+            self._warn_if_slow(consumer, monotonic() - began)
+            if in_order and isinstance(dispositions[-1], RetryLater | Postpone):
+                break
+        return dispositions
+
+    def _acking_in_transaction(
+        self, consumer: Consumer, batch: Sequence[Received]
+    ) -> AbstractContextManager[None]:
+        source = self._transactional
+        if source is None:
+            return _NO_HOOK
+
+        def ack(messages: Sequence[Message], using: str) -> None:
+            own = [each for each in batch if len(each.consumers) == 1]
+            if len(batch) > 1:  # The batch may have been split, by tenant or after a failure.
+                included = {(tenant_of(each), each.id) for each in messages}
+                own = [each for each in own if _inbox_key(each.message) in included]
+            try:
+                is_acked = not own or source.ack_in_transaction([each.item for each in own], using)
+            except SourceUnavailable as error:
+                raise PostponeMessage(_AFTER_VETO, "the source is unavailable") from error
+            if not is_acked:
+                raise PostponeMessage(_AFTER_VETO, "another worker took over the message")
+
+        return before_commit(consumer.name, ack)
+
+    def _warn_if_slow(self, consumer: Consumer, seconds: float) -> None:
+        if seconds > self._timeout and consumer.name not in self._slow_consumers:
+            self._slow_consumers.add(consumer.name)
+            logger.error(
+                "%s took %.1f s in one call. %s",
+                consumer.name,
+                seconds,
+                self._source.timeout_advice.format(self._timeout),
+                extra={"event": "handler_too_long", "consumer": consumer.name},
+            )
+
+    def unhandled(self, received: Received) -> Disposition:
+        """Decide about a message that no consumer of this worker handles."""
+        item, message = received.item, received.message
+        queue = self._source.queues.get(item.queue)
+        # The queue's other consumers may run in another process.
+        readers = queue.readers(all_consumers()) if queue else all_consumers()
+        if item.consumer is None and not any(each.takes(message.topic) for each in readers):
+            is_skipped = queue is not None and queue.acknowledges_unwanted
+            self._warn_of_unhandled(item.queue, message.topic, is_skipped=is_skipped)
+            if is_skipped:
+                notify(message_unwanted, queue=item.queue, message=message)
+                return SKIP
+        return dispose_unknown(message, is_ordered=received.is_ordered)
+
+    def _warn_of_unhandled(self, queue: str, topic: str, *, is_skipped: bool) -> None:
+        warning = f"{queue} {topic}"
+        # Senders choose the topics, so there may be any number of them.
+        if warning in self._warned_topics or len(self._warned_topics) >= MAX_WARNED_TOPICS:
+            return
+        self._warned_topics.add(warning)
+        option = f"{self._source.settings_path}['QUEUES'][{queue!r}]['WITHOUT_CONSUMER']"
+        advice = "Such messages become dead letters, because a later version may handle them."
+        if is_skipped:
+            advice = f"Such messages are acknowledged, as {option} says."
+        elif self._source.settings_path:
+            advice += f" To drop them instead, set {option} to 'acknowledge'."
+        logger.warning(
+            "The queue %r delivers the topic %r, which no consumer handles. %s",
+            queue,
+            topic,
+            advice,
+            extra={"event": "topic_unwanted", "queue": queue, "topic": topic},
+        )
+
+
+def _without_running(
+    received: Received, attempt: int, result: Result
+) -> tuple[Received, Disposition]:
+    received = received.at_attempt(attempt)
+    dispositions = [dispose(each, received.message, result) for each in received.consumers]
+    return received, combined(dispositions)
+
+
+def _inbox_key(message: Message) -> tuple[str | None, UUID] | None:
+    try:
+        return tenant_of(message), message.identified().id
+    except MalformedMessage:
+        return None
+
+
+@lru_cache(maxsize=4096)
+def _matching(consumers: tuple[Consumer, ...], topic: str) -> tuple[Consumer, ...]:
+    return tuple(each for each in consumers if each.takes(topic))
+
+
+@lru_cache(maxsize=4096)
+def _takes_lists(consumers: tuple[Consumer, ...]) -> bool:
+    return any(each.batch for each in consumers)
+
+
+def _unreachable_database(consumer: Consumer, dispositions: Sequence[Disposition]) -> str:
+    """Return the alias of the consumer's database if the messages failed because it is down."""
+    if any(isinstance(each, Postpone) and each.is_outage for each in dispositions):
+        alias = inbox_alias(consumer)
+        return "" if database_answers(alias) else alias
+    return ""

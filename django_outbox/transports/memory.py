@@ -1,0 +1,125 @@
+"""A transport in memory, for tests."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from itertools import count, islice
+from time import monotonic
+from typing import Any
+
+from django_outbox.messages import Message
+from django_outbox.transports.base import Incoming, Source
+from django_outbox.transports.wire import encode
+
+
+class InMemorySource(Source):
+    """A queue in this process. Any thread may send to it, and one worker at a time receives from it.
+
+    Like a broker, it delivers unsettled messages again after ``close()``.
+    """
+
+    fetch_size = 100
+
+    def __init__(self, name: str = "memory", *, ordered: bool = False) -> None:
+        """Create an empty queue. With ``ordered``, the messages of an aggregate keep their order."""
+        self.name = name
+        self.dead_letters: list[tuple[Incoming, str]] = []
+        """The dead letters with their reasons, oldest first."""
+        self._is_ordered = ordered
+        self._changed = threading.Condition()
+        self._numbers = count()
+        self._stored: dict[int, tuple[float, Incoming]] = {}
+        """The unsettled messages in order, each with the time at which it is due."""
+        self._fetched: dict[int, Incoming] = {}
+        self._paused: set[Hashable] = set()
+
+    def __len__(self) -> int:
+        """Return the number of messages that are neither acknowledged nor dead."""
+        return len(self._stored)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def send(self, message: Message) -> None:
+        """Add a message to the queue."""
+        is_ordered = self._is_ordered and message.is_ordered
+        key = (message.aggregate_type, message.aggregate_id) if is_ordered else None
+        self.send_raw(*encode(message), ordering_key=key)
+
+    def send_raw(
+        self, headers: Mapping[str, Any], body: bytes, *, ordering_key: Hashable | None = None
+    ) -> None:
+        """Add headers and a body to the queue, as another producer might have written them."""
+        self._store(Incoming(headers=headers, body=body, ordering_key=ordering_key), 0.0)
+
+    def _store(self, item: Incoming, due: float) -> None:
+        with self._changed:
+            number = next(self._numbers)
+            self._stored[number] = due, replace(item, handle=number, queue=self.name)
+            self._changed.notify_all()
+
+    def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
+        """Return the oldest messages that are due."""
+        until = monotonic() + timeout
+        with self._changed:
+            while True:
+                now = monotonic()
+                due = (
+                    replace(item)
+                    for number, (due_at, item) in self._stored.items()
+                    if due_at <= now
+                    and number not in self._fetched
+                    and item.ordering_key not in self._paused
+                )
+                items = list(islice(due, limit))
+                if items or now >= until:
+                    self._fetched |= {item.handle: item for item in items}
+                    return items
+                later = [due_at for due_at, _ in self._stored.values() if due_at > now]
+                self._changed.wait(min([until, *later]) - now)
+
+    def ack(self, item: Incoming) -> None:
+        """Remove the message."""
+        self._remove(item)
+
+    def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
+        """Move the message to the end of the queue, due after the delay."""
+        with self._changed:
+            if self._remove(item):
+                self._store(replace(item, failures=failures), monotonic() + delay.total_seconds())
+
+    def dead_letter(self, item: Incoming, reason: str) -> None:
+        """Move the message to ``dead_letters``."""
+        with self._changed:
+            if self._remove(item):
+                self.dead_letters.append((item, reason))
+
+    def _remove(self, item: Incoming) -> bool:
+        with self._changed:
+            if self.is_lost(item):
+                return False
+            del self._fetched[item.handle], self._stored[item.handle]
+            return True
+
+    def is_lost(self, item: Incoming) -> bool:
+        """Return whether the source was closed after the item was fetched."""
+        return self._fetched.get(item.handle) is not item
+
+    def pause(self, key: Hashable) -> None:
+        """Stop fetching this key."""
+        self._paused.add(key)
+
+    def resume(self, key: Hashable) -> None:
+        """Fetch this key again."""
+        self._paused.discard(key)
+
+    def close(self) -> None:
+        """Mark the unsettled messages for redelivery. The source can be used again."""
+        with self._changed:
+            for number in self._fetched:
+                self._stored[number][1].redelivered = True
+            self._fetched.clear()
+            self._paused.clear()

@@ -1,0 +1,53 @@
+"""A message as headers and a body: the binary content mode of CloudEvents, for any transport."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from django_outbox.amqp import received_headers
+from django_outbox.cloudevents import PREFIXES, attributes_of, read_event, split_headers
+from django_outbox.conf import outbox_settings
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import HeaderValue, Message, json_fault, read_json
+
+_CONTENT_TYPE: Final = "content-type"
+
+
+def encode(message: Message) -> tuple[dict[str, HeaderValue], bytes]:
+    """Return the headers and the body with which to send the message. The headers can be stored as JSON."""
+    attributes = {PREFIXES[0] + name: value for name, value in attributes_of(message).items()}
+    own = {name: value for name, value in message.headers.items() if name.lower() != _CONTENT_TYPE}
+    return own | attributes, message.body.encode()
+
+
+def decode(headers: Mapping[str, Any], body: bytes, *, attempt: int = 1) -> Message:
+    """Return the message that ``encode()``, or another producer of CloudEvents, has written.
+
+    Raises:
+        MalformedMessage: It is not a CloudEvent with JSON data, or it exceeds ``MAX_MESSAGE_BYTES``.
+    """
+    refuse_too_large(body)
+    attributes, others = split_headers(headers)
+    types = [others.pop(name) for name in list(others) if name.lower() == _CONTENT_TYPE]
+    content_type = types[-1] if types else None
+    message = read_event(attributes, received_headers(others), body, content_type, attempt=attempt)
+    return require_json(message)
+
+
+def require_json(message: Message) -> Message:
+    """Return the message, or raise ``MalformedMessage`` if its body is not valid JSON."""
+    try:
+        read_json(message.body)  # The result is not kept, because each handler gets its own copy.
+    except (ValueError, RecursionError) as error:
+        raise MalformedMessage("body", json_fault(error)) from None
+    return message
+
+
+def refuse_too_large(body: bytes) -> None:
+    """Raise ``MalformedMessage`` if the body is larger than ``OUTBOX["MAX_MESSAGE_BYTES"]``."""
+    size, largest = len(body), outbox_settings().max_message_bytes
+    if size > largest:
+        raise MalformedMessage(
+            "body", f"has {size:,} bytes; OUTBOX['MAX_MESSAGE_BYTES'] allows {largest:,}"
+        )

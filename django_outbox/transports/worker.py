@@ -1,0 +1,396 @@
+"""The loop that every transport shares: fetch items, handle them in order, and settle them."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime
+from functools import partial
+from math import inf
+from time import monotonic, sleep
+from typing import Final, TypeVar, assert_never
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.inbox import database_answers, inbox_alias
+from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
+from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.databases import database_for
+from django_outbox.databases.connecting import refresh_all
+from django_outbox.log_repeats import counting_repeats
+from django_outbox.policies import retry_delay
+from django_outbox.transports.base import (
+    Incoming,
+    KeptAlive,
+    Leased,
+    Source,
+    SourceUnavailable,
+    Stop,
+)
+from django_outbox.transports.handling import Fetched, Handlers, Received, Undecoded
+from django_outbox.transports.waiting import Blocked, Waiting
+
+logger = logging.getLogger("django_outbox.consumers")
+
+#: The longest wait in one call, in seconds. An idle worker notices a stop after this time.
+_IDLE: Final = 0.5
+
+T = TypeVar("T")
+
+
+class _NeverStop:
+    is_set = False
+
+    def wait(self, seconds: float) -> bool:
+        sleep(seconds)
+        return False
+
+
+class Worker:
+    """Runs consumers on the messages of one source, in the calling thread.
+
+    An item is acknowledged only after its effect is committed.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        consumers: Iterable[Consumer] | None = None,
+        *,
+        on_turn: Callable[[], object] = lambda: None,
+    ) -> None:
+        """Create a worker. Nothing is connected until ``run()`` is called.
+
+        Args:
+            source: Where the messages come from.
+            consumers: The consumers to run. The default is all that are declared.
+            on_turn: Called between messages and regularly while idle, for example for a liveness probe.
+        """
+        self.source = source
+        self.consumers = tuple(all_consumers() if consumers is None else consumers)
+        self.on_turn = on_turn
+        self._handlers = Handlers(source, self.consumers, self._wait_for_database)
+        self._kept_alive = source if isinstance(source, KeptAlive) else None
+        self._leased = source if isinstance(source, Leased) else None
+        self._batch = max((each.batch or 1 for each in self.consumers), default=1)
+        self._stop: Stop = _NeverStop()
+        self._waiting = Waiting(source)
+        self._unsettled: dict[Incoming, None] = {}
+        """The fetched items in order. They are only tracked for a source that can take them back."""
+        self._count = 0
+        self._max_messages: float = inf
+        self._until_empty = False
+
+    def run(
+        self,
+        stop: Stop | None = None,
+        *,
+        max_messages: int | None = None,
+        until_empty: bool = False,
+    ) -> int:
+        """Handle messages until one of the conditions is met, then close the source.
+
+        Args:
+            stop: When it is set, the worker finishes and settles the current message and returns.
+            max_messages: Return after this many messages. Failed attempts and duplicates count.
+            until_empty: Return when no message is due. Retries that are not due yet are left for later.
+
+        Returns:
+            The number of messages, counted as for ``max_messages``.
+
+        Raises:
+            SourceMisconfigured: The source cannot work.
+            SourceUnavailable: Only with ``until_empty``, which does not wait for the end of an outage.
+        """
+        self._stop, self._until_empty = stop or _NeverStop(), until_empty
+        self._count, self._max_messages = 0, inf if max_messages is None else max_messages
+        self._waiting = Waiting(self.source)
+        # With until_empty this may be a web process or a test, whose logging and connections are not ours.
+        with nullcontext() if until_empty else counting_repeats():
+            try:
+                for consumer in () if until_empty else self.consumers:
+                    database_for(inbox_alias(consumer)).notice_lost_server()
+                self._loop()
+                self._waiting.settle_held(now=True)
+                if until_empty and self._waiting.held:
+                    raise SourceUnavailable(self._waiting.last_error)
+            finally:
+                try:
+                    self._release(list(self._unsettled))
+                finally:
+                    self.source.close()
+        return self._count
+
+    def _loop(self) -> None:
+        outages, timeout = 0, 0.0
+        while self._should_continue():
+            self.on_turn()
+            try:
+                self._catch_up()
+                if not self._should_continue():
+                    break
+                items = self._fetch(timeout if self._until_empty else _IDLE)
+                if outages and self.source.is_connected():
+                    self.source.logger.warning(
+                        "Receiving again.", extra={"event": "receiving_again"}
+                    )
+                    outages = 0
+                self._handle_fetched(items)
+                if not items and not self._until_empty:
+                    refresh_all()
+                elif not items and not self._waiting.due_keys() and self.source.is_drained():
+                    break
+                timeout = 0.0 if items else _IDLE
+            except SourceUnavailable as error:
+                if self._until_empty:
+                    raise
+                outages += 1
+                self._wait_for_source(error, outages)
+
+    def _should_continue(self) -> bool:
+        return not self._stop.is_set and self._count < self._max_messages
+
+    def _fetch(self, timeout: float) -> Sequence[Incoming]:
+        limit = min(max(self._batch, self.source.fetch_size), self._max_messages - self._count)
+        items = self.source.fetch(int(limit), min(timeout, self._waiting.seconds_until_due()))
+        if self._leased:
+            self._unsettled |= dict.fromkeys(items)
+        # The source may have reconnected, and these items must not queue up behind lost ones.
+        self._waiting.forget_lost()
+        return items
+
+    def _handle_fetched(self, items: Sequence[Incoming]) -> None:
+        # Decoding them in one go is much faster than decoding each between two transactions.
+        fetched = [self._handlers.read(item) for item in items]
+        self._handle(fetched, catch_up=True)
+        if self._unsettled:
+            lost = [item for item in self._unsettled if self.source.is_lost(item)]
+            self._release(lost)
+
+    def _release(self, items: Sequence[Incoming]) -> None:
+        for item in items:
+            del self._unsettled[item]
+        if self._leased and items:
+            with suppress(SourceUnavailable):  # They are redelivered when their lease ends.
+                self._leased.release(items)
+
+    def _catch_up(self) -> None:
+        """Continue with the items that have waited long enough."""
+        waiting = self._waiting
+        if waiting.held:
+            waiting.settle_held()
+        if not waiting.blocked:
+            return
+        waiting.forget_lost()
+        for key in waiting.due_keys():
+            if not self._should_continue():
+                return
+            blocked = waiting.blocked[key]
+            if not blocked.is_settled and self.source.is_lost(blocked.first):
+                continue
+            del waiting.blocked[key]
+            if blocked.then:
+                blocked.then()
+            self._handle(blocked.behind)
+            waiting.resume(key)
+
+    def _handle(self, fetched: Iterable[Fetched], *, catch_up: bool = False) -> None:
+        """Handle and settle each item, or queue it behind the item that blocks its key."""
+        left = deque(fetched)
+        batch: list[Received] = []
+        batch_consumers: dict[Hashable, tuple[Consumer, ...]] = {}  # by ordering key
+        while left or batch:
+            self._between_messages(idle=False)
+            if not self._should_continue():
+                return
+            if left and not self._ends_batch(left[0], batch, batch_consumers):
+                each = left.popleft()
+                if self.source.is_lost(each.item) or self._queue_if_blocked(each):
+                    continue
+                if isinstance(each, Received) and self._defer(each):
+                    continue
+                if isinstance(each, Received) and (consumers := self._batched_by(each)):
+                    batch.append(each)
+                    batch_consumers[each.item.ordering_key] = consumers
+                    continue
+                self._handle_alone(each)
+            else:
+                left.extendleft(reversed(self._handle_batch(batch)))
+                batch, batch_consumers = [], {}
+            if catch_up and not batch:
+                self._catch_up()
+
+    def _batched_by(self, fetched: Fetched) -> tuple[Consumer, ...]:
+        """Return the consumers whose batch the item can join, or nothing if it must be handled alone."""
+        if isinstance(fetched, Undecoded) or not fetched.is_for_batches:
+            return ()
+        return fetched.consumers if fetched.is_ordered else self.consumers
+
+    def _ends_batch(
+        self,
+        following: Fetched,
+        batch: Sequence[Received],
+        batch_consumers: dict[Hashable, tuple[Consumer, ...]],
+    ) -> bool:
+        """Return whether the batch must be handled before the following item."""
+        if not batch:
+            return False
+        item = following.item
+        if item.consumer != batch[0].item.consumer:
+            return True
+        if self._count + len(batch) >= self._max_messages:
+            return True
+        if item.ordering_key is None or item.ordering_key not in batch_consumers:
+            return False
+        is_early = _seconds_until(item.hold_until) > 0 or _seconds_until(item.due_at) > 0
+        return is_early or batch_consumers[item.ordering_key] != self._batched_by(following)
+
+    def _queue_if_blocked(self, fetched: Fetched) -> bool:
+        blocked = self._waiting.blocking(fetched.item)
+        if blocked:
+            blocked.behind.append(fetched)
+        return blocked is not None
+
+    def _defer(self, received: Received) -> bool:
+        """If the item's retry delay has not ended, make it wait and return True."""
+        item = received.item
+        if interrupted := self._waiting.interrupted_wait(received):
+            until, attempt = interrupted
+            self._retry_in_place(received.at_attempt(attempt), until)
+        elif item.ordering_key is not None and (seconds := _seconds_until(item.hold_until)) > 0:
+            again = partial(self._handle, [received])
+            self._waiting.block(Blocked(item, monotonic() + seconds, again))
+        elif item.due_at and (delay := item.due_at - datetime.now(UTC)).total_seconds() > 0:
+            self._settle(item, Postpone(delay, ""), received.message.attempt)
+        else:
+            return False
+        return True
+
+    def _handle_alone(self, fetched: Fetched) -> None:
+        if isinstance(fetched, Undecoded):
+            self._count += isinstance(fetched.disposition, GiveUp)
+            self._settle(fetched.item, fetched.disposition, 1)
+        elif not fetched.consumers:
+            self._carry_out(fetched, self._handlers.unhandled(fetched))
+        else:
+            for received, disposition in self._patiently(self._handlers.run_alone, fetched):
+                self._carry_out(received, disposition)
+
+    def _handle_batch(self, batch: Sequence[Received]) -> list[Received]:
+        """Handle the items together. Return those that are still to be handled."""
+        decided = set()
+        for received, disposition in self._patiently(self._handlers.run, batch):
+            decided.add(received.item)
+            if not self._queue_if_blocked(received):
+                self._carry_out(received, disposition)
+        return [each for each in batch if each.item not in decided]
+
+    def _patiently(
+        self, run: Callable[[T], list[tuple[Received, Disposition]]], work: T
+    ) -> list[tuple[Received, Disposition]]:
+        """Run the handlers, and wait if the source is down: skipping the items would break their order."""
+        outages = 0
+        while not self._stop.is_set:
+            try:
+                return run(work)
+            except SourceUnavailable as error:
+                if self._until_empty:
+                    raise
+                outages += 1
+                self._wait_for_source(error, outages)
+        return []
+
+    def _carry_out(self, received: Received, disposition: Disposition) -> None:
+        self._count += 1
+        attempt = received.message.attempt
+        if self.source.is_lost(received.item):
+            return
+        if isinstance(disposition, RetryLater | Postpone) and received.is_ordered:
+            again = received.at_attempt(attempt + isinstance(disposition, RetryLater))
+            self._retry_in_place(again, monotonic() + disposition.delay.total_seconds())
+            return
+        if isinstance(disposition, GiveUp):
+            for consumer in received.consumers:
+                if consumer.on_dead_letter:
+                    consumer.on_dead_letter(received.message.identified(), disposition.reason)
+        self._settle(received.item, disposition, attempt)
+
+    def _retry_in_place(self, again: Received, until: float) -> None:
+        self._waiting.block(Blocked(again.item, until, partial(self._handle_alone, again), again))
+
+    def _settle(self, item: Incoming, disposition: Disposition, attempt: int) -> None:
+        source = self.source
+        match disposition:
+            case Ack(processed):
+                item.was_handled = processed is not Processed.DUPLICATE
+                call = partial(source.ack, item)
+            case RetryLater(delay):
+                call = partial(source.retry, item, delay, failures=attempt)
+            case Postpone(delay):
+                call = partial(source.retry, item, delay, failures=attempt - 1)
+            case GiveUp(reason):
+                call = partial(source.dead_letter, item, reason)
+            case _ as never:
+                assert_never(never)
+        self._unsettled.pop(item, None)
+        self._waiting.settle(item, call)
+
+    def _between_messages(self, *, idle: bool) -> None:
+        self.on_turn()
+        if self._kept_alive:
+            try:  # noqa: SIM105 - suppress() is slower, and this runs for every message
+                self._kept_alive.keep_alive(idle=idle)
+            except SourceUnavailable:
+                pass  # The next fetch reports the outage.
+
+    def _wait_for_source(self, error: SourceUnavailable, outages: int) -> None:
+        if self._stop.is_set:
+            return
+        delay = retry_delay(outages, outbox_settings().outage).total_seconds()
+        self.source.logger.warning(
+            "Receiving ended: %s. Connecting again in %.1f s.",
+            str(error).rstrip("."),
+            delay,
+            extra={"event": "receiving_ended", "reason": str(error)},
+        )
+        self._sleep(delay)
+
+    def _wait_for_database(self, alias: str) -> bool:
+        """Wait until the database answers. Return False if the worker is stopped first."""
+        if self._until_empty:
+            raise SourceUnavailable(f"The database {alias!r} is unreachable.")
+        failures = 0
+        while True:
+            failures += 1
+            delay = retry_delay(failures, outbox_settings().outage).total_seconds()
+            logger.warning(
+                "The database %r is unreachable. Trying again in %.1f s.",
+                alias,
+                delay,
+                extra={"event": "database_away", "database": alias},
+            )
+            if self._sleep(delay):
+                return False
+            if database_answers(alias):
+                logger.warning(
+                    "The database %r is reachable again.",
+                    alias,
+                    extra={"event": "database_back", "database": alias},
+                )
+                return True
+
+    def _sleep(self, seconds: float) -> bool:
+        """Wait while keeping the source alive. Return whether to stop."""
+        until = monotonic() + seconds
+        while True:
+            self._between_messages(idle=True)
+            left = until - monotonic()
+            if self._stop.wait(min(max(left, 0.0), _IDLE)):
+                return True
+            if left <= _IDLE:
+                return False
+
+
+def _seconds_until(time: datetime | None) -> float:
+    return 0.0 if time is None else (time - datetime.now(UTC)).total_seconds()
