@@ -25,7 +25,7 @@ def outbox(request: pytest.FixtureRequest, _django_outbox_db: None) -> Outbox:
     fixture also empties ``locmem.outbox`` before the test.
     """
     from django_outbox.publishers import locmem
-    from django_outbox.testing import Outbox, _GuardedOutbox
+    from django_outbox.testing.outbox import Outbox, _GuardedOutbox
 
     locmem.outbox.clear()
     if "db" in request.node.fixturenames:

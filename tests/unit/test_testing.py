@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_outbox.testing import _matches
+from django_outbox.testing.outbox import _matches
 
 
 @pytest.mark.parametrize(
