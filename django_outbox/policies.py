@@ -24,6 +24,8 @@ class RetryPolicy:
     base: timedelta = timedelta(seconds=1)
     cap: timedelta = timedelta(hours=1)
     max_attempts: int = 10
+    delays: tuple[timedelta, ...] = ()
+    """The delay after each failed attempt. The last one repeats. If empty, ``base`` and ``cap`` apply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,14 +85,20 @@ class CelerySettings:
 
 
 _random = random.SystemRandom()
+#: A scheduled delay is extended by a random fraction up to this, so that retries spread out.
+SCHEDULE_JITTER = 0.1
 
 
 def retry_delay(attempts: int, policy: RetryPolicy, rng: random.Random = _random) -> timedelta:
     """Return how long to wait before a retry, given the number of failed attempts.
 
-    The delay is a uniformly random value between zero and a limit that doubles with each attempt
-    ("full jitter", Brooker 2015). The exponent is capped, so it cannot overflow.
+    If the policy lists its delays, the result is the listed delay plus up to 10%. Otherwise it is a
+    uniformly random value between zero and a limit that doubles with each attempt ("full jitter",
+    Brooker 2015). The exponent is capped, so it cannot overflow.
     """
+    if policy.delays:
+        listed = policy.delays[min(max(attempts, 1), len(policy.delays)) - 1]
+        return listed * rng.uniform(1, 1 + SCHEDULE_JITTER)
     base, cap = policy.base.total_seconds(), policy.cap.total_seconds()
     exponent = min(max(attempts, 1) - 1, 30)
     return timedelta(seconds=rng.uniform(0, min(cap, base * 2**exponent)))

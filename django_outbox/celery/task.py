@@ -51,8 +51,8 @@ from django_outbox.consumers.policy import (
     RetryLater,
     disposition_of,
 )
-from django_outbox.consumers.receiver import refuse_too_large
 from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.consumers.schedules import Schedule, read_schedule
 from django_outbox.databases.errors import is_retryable, lost_connection
 from django_outbox.encryption.exceptions import provider_outage
 from django_outbox.error_details import error_message, error_summary
@@ -66,9 +66,10 @@ from django_outbox.exceptions import (
 from django_outbox.log_repeats import counting_repeats
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
-from django_outbox.policies import RetryPolicy
+from django_outbox.policies import RetryPolicy, retry_delay
 from django_outbox.rabbitmq.topology import WorkQueue, topology
 from django_outbox.text import printable
+from django_outbox.transports.wire import refuse_too_large
 
 logger = logging.getLogger("django_outbox.consumers.celery")
 
@@ -284,8 +285,11 @@ class ConsumerMixin:
     mode: Mode | str = Mode.TRANSACTIONAL
     drop_stale: bool = False
     #: How many times a message is tried before it is dead-lettered. The default is ``max_retries +
-    #: 1`` if the task sets ``max_retries``, or else ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``.
+    #: 1`` if the task sets ``max_retries``, or else follows from ``retry_schedule`` or the settings.
     max_attempts: int | None = None
+    #: The delays between the attempts, like the ``retry`` option of ``@consumer``. They also apply
+    #: to ``self.retry()`` and ``autoretry_for``, unless you give those a delay.
+    retry_schedule: Schedule | None = None
     #: The database alias for the inbox row and the transaction. If None, the routers choose it.
     database: str | None = None
 
@@ -342,6 +346,7 @@ class ConsumerMixin:
                     f"Task {getattr(cls, 'name', cls.__name__)!r}: {option}={not safe} is not allowed"
                     f" for a consumer, because {danger}. Remove the option."
                 )
+        cls._delays()  # An invalid schedule is reported at startup.
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
         parent: Any = super()
         parent.on_bound(app)
@@ -356,8 +361,19 @@ class ConsumerMixin:
             mode=Mode(self.mode),
             drop_stale=self.drop_stale,
             max_attempts=self.max_attempts,
+            retry=self._delays(),
             database=self.database,
         )
+
+    @classmethod
+    def _delays(cls) -> tuple[timedelta, ...]:
+        if cls.retry_schedule is None:
+            return ()
+        try:
+            return read_schedule(cls.retry_schedule, "retry_schedule")
+        except ValueError as error:
+            name = getattr(cls, "name", cls.__name__)
+            raise ImproperlyConfiguredOutbox(f"Task {name!r}: {error}") from None
 
     @property
     def retry_policy(self) -> RetryPolicy:
@@ -367,7 +383,9 @@ class ConsumerMixin:
         option = getattr(type(self), "max_retries", None)
         if limit is None and isinstance(option, int):
             limit = option + 1
-        return replace(configured, max_attempts=limit or configured.max_attempts)
+        delays = self._delays()
+        default = len(delays) + 1 if delays else configured.max_attempts
+        return replace(configured, max_attempts=limit or default, delays=delays)
 
     @property
     def max_retries(self) -> int:
@@ -394,7 +412,9 @@ class ConsumerMixin:
             raise kwargs["exc"]
         parent: Any = super()
         wait: Any = countdown
-        if wait is None:
+        if wait is None and eta is None and self.retry_schedule:
+            wait = retry_delay(self._attempts, self.retry_policy).total_seconds()
+        elif wait is None:
             wait = self.default_retry_delay if eta is None else _seconds_until(eta)
         given = {"headers": copied_headers(self.request), **kwargs, "countdown": wait}
         try:

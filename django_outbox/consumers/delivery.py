@@ -165,9 +165,10 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
 def retry_policy(consumer: Consumer) -> RetryPolicy:
     """Return the consumer's maximum number of attempts and its retry delays."""
     policy = outbox_settings().consumers.retry
-    if consumer.max_attempts is None:
+    if consumer.max_attempts is None and not consumer.retry:
         return policy
-    return replace(policy, max_attempts=consumer.max_attempts)
+    max_attempts = consumer.max_attempts or len(consumer.retry) + 1
+    return replace(policy, max_attempts=max_attempts, delays=consumer.retry)
 
 
 def report_failure(

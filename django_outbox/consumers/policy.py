@@ -1,6 +1,6 @@
 """The rules that decide whether to retry a message, and how many messages to prefetch.
 
-All receivers (RabbitMQ, Kafka and Celery tasks) use these rules. This module depends on neither
+The worker and Celery tasks both use these rules. This module depends on neither
 Django nor a broker. Failure reasons are short enough for a message header. This package puts no
 payload values into them, but a reason that a handler gives to ``RejectMessage`` or
 ``PostponeMessage`` is passed on and can contain anything.
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import Enum, auto
 from typing import Final, TypeAlias, assert_never
@@ -137,7 +137,8 @@ def disposition_of(
             return Postpone(result.delay or policy.base, reason)
         case Failure.UNAVAILABLE:
             # The attempt number does not increase during an outage, so the delay needs a minimum.
-            delay = retry_delay(max(attempt, _OUTAGE_ATTEMPTS), policy, rng)
+            # The consumer's schedule is meant for its own failures, and may be hours long.
+            delay = retry_delay(max(attempt, _OUTAGE_ATTEMPTS), replace(policy, delays=()), rng)
             return Postpone(delay, reason, is_outage=True)
         case Failure.RAISED | Failure.UNKNOWN_TOPIC | Failure.UNKNOWN_VERSION:
             if attempt >= policy.max_attempts:

@@ -12,12 +12,14 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from datetime import timedelta
 from enum import StrEnum
 from functools import partial
 from typing import Any, TypeAlias, TypeVar, overload
 
 from django.db import connections
 
+from django_outbox.consumers.schedules import Schedule, read_schedule
 from django_outbox.event_types.adapters import instance_reader
 from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
@@ -71,9 +73,11 @@ class Consumer:
     drop_stale: bool = False
     """Whether to skip a message unless its sequence is the highest so far for its aggregate."""
     max_attempts: int | None = None
-    """How many times a message is tried before it is dead-lettered. If None,
-    ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]`` applies.
+    """How many times a message is tried before it is dead-lettered. If None, it is one more than the
+    number of delays in ``retry``, or else ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``.
     """
+    retry: tuple[timedelta, ...] = ()
+    """The delay after each failed attempt. If empty, the delays of ``OUTBOX["CONSUMERS"]`` apply."""
     batch: int | None = None
     """The maximum size of the list that the handler receives. If None, it receives one message."""
     database: str | None = None
@@ -88,6 +92,8 @@ class Consumer:
     """If there are any, the handler gets each message as a ``TypedMessage`` of one of these classes."""
 
     def __post_init__(self) -> None:
+        if self.retry != ():
+            object.__setattr__(self, "retry", _schedule(self.name, self.retry))
         for problem in _problems(self):
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
@@ -117,6 +123,7 @@ def consumer(
     mode: Mode | str = ...,
     drop_stale: bool = ...,
     max_attempts: int | None = ...,
+    retry: Schedule | None = ...,
     batch: int | None = ...,
     database: str | None = ...,
     open: bool = ...,
@@ -132,6 +139,7 @@ def consumer(
     mode: Mode | str = ...,
     drop_stale: bool = ...,
     max_attempts: int | None = ...,
+    retry: Schedule | None = ...,
     batch: None = ...,
     database: str | None = ...,
     open: bool = ...,
@@ -147,6 +155,7 @@ def consumer(
     mode: Mode | str = ...,
     drop_stale: bool = ...,
     max_attempts: int | None = ...,
+    retry: Schedule | None = ...,
     batch: int,
     database: str | None = ...,
     open: bool = ...,
@@ -163,6 +172,7 @@ def consumer(
     mode: Mode | str = ...,
     drop_stale: bool = ...,
     max_attempts: int | None = ...,
+    retry: Schedule | None = ...,
     batch: int | None = ...,
     database: str | None = ...,
     open: bool = ...,
@@ -175,6 +185,7 @@ def consumer(
     mode: Mode | str = Mode.TRANSACTIONAL,
     drop_stale: bool = False,
     max_attempts: int | None = None,
+    retry: Schedule | None = None,
     batch: int | None = None,
     database: str | None = None,
     open: bool = True,  # noqa: A002 - what it does to the sealed members
@@ -194,9 +205,14 @@ def consumer(
         function runs without a transaction, and may run more than once for the same message.
     :param drop_stale: If true, skip a message whose ``sequence`` is not higher than the highest one
         that this consumer has seen for the same aggregate. Requires the transactional mode.
-    :param max_attempts: How many times a message from a broker is tried before it is dead-lettered,
-        from 1 to 32,000. The default is ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``. If the relay calls
-        the consumer directly (``LocalPublisher``), the relay's ``MAX_ATTEMPTS`` applies instead.
+    :param max_attempts: How many times a message is tried before it is dead-lettered, from 1 to
+        32,000. The default is one more than the number of delays in ``retry``, or else
+        ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``. If the relay calls the consumer directly
+        (``LocalPublisher``), the relay's ``MAX_ATTEMPTS`` applies instead.
+    :param retry: The delays between the attempts, as a list of seconds or ``timedelta`` objects of
+        up to 30 days each. Each delay is extended by a random amount of up to 10%. If
+        ``max_attempts`` allows more retries than the list has, the last delay repeats. The default
+        is the exponential backoff of ``OUTBOX["CONSUMERS"]``. ``LocalPublisher`` ignores this option.
     :param batch: If set, the function receives a list of up to this many messages, which are
         processed in one transaction. Requires the transactional mode.
     :param database: The alias of the database for the inbox row and the transaction. It must be the
@@ -232,6 +248,7 @@ def consumer(
                 mode=_mode(name, mode),
                 drop_stale=drop_stale,
                 max_attempts=max_attempts,
+                retry=_schedule(name, retry),
                 batch=batch,
                 database=database,
                 open=open,
@@ -342,6 +359,13 @@ def _mode(name: str, mode: Mode | str) -> Mode:
         ) from None
 
 
+def _schedule(name: str, retry: Schedule | None) -> tuple[timedelta, ...]:
+    try:
+        return () if retry is None else read_schedule(retry, "retry")
+    except ValueError as error:
+        raise ImproperlyConfiguredOutbox(f"@consumer(name={name!r}): {error}") from None
+
+
 def _problems(declared: Consumer) -> Iterator[str]:
     if not declared.name or len(declared.name) > MAX_NAME or not declared.name.isprintable():
         yield f"the name must have 1 to {MAX_NAME} printable characters."
@@ -352,6 +376,11 @@ def _problems(declared: Consumer) -> Iterator[str]:
             yield str(error)
     if declared.max_attempts is not None and not 1 <= declared.max_attempts <= MAX_ATTEMPTS:
         yield f"max_attempts must be between 1 and {MAX_ATTEMPTS:,}."
+    if declared.max_attempts is not None and declared.max_attempts <= len(declared.retry):
+        yield (
+            f"max_attempts={declared.max_attempts} is too low to use all delays of the retry"
+            f" schedule. Remove max_attempts, or set it to at least {len(declared.retry) + 1}."
+        )
     if declared.batch is not None and declared.batch < 1:
         yield "batch must be a number above 0, or None for one message at a time."
     if declared.mode is Mode.SEEN and declared.drop_stale:
