@@ -35,7 +35,15 @@ WITH_MONGODB = [*EVERY_DATABASE, "mongodb"]
 _URLS = {"postgresql": services.POSTGRESQL_URL, "mysql": services.MYSQL_URL}
 _NAMES = {"postgresql": "PostgreSQL", "mysql": "MariaDB"}
 #: The apps whose tables are emptied around a test.
-_APPS = {"django_outbox", "django_outbox_encryption", "testapp", "encryptionapp", "admin", "auth"}
+_APPS = {
+    "django_outbox",
+    "django_outbox_encryption",
+    "django_outbox_webhooks",
+    "testapp",
+    "encryptionapp",
+    "admin",
+    "auth",
+}
 
 
 #: Whole processes that are started and killed, browsers, and projects that are built from nothing.

@@ -81,6 +81,7 @@ INSTALLED_APPS = [
     "django.contrib.staticfiles",
     "django_outbox",
     "django_outbox.encryption",
+    "django_outbox.webhooks",
     *(
         ["django_outbox.mongodb"]
         if _MAY_USE_MONGODB and find_spec("django_mongodb_backend")

@@ -22,7 +22,15 @@ class ReadsFromReplica:
 class EventsElsewhere:
     """The business and its events in a second database, users and sessions in the default one."""
 
-    labels = frozenset({"django_outbox", "django_outbox_encryption", "testapp", "encryptionapp"})
+    labels = frozenset(
+        {
+            "django_outbox",
+            "django_outbox_encryption",
+            "django_outbox_webhooks",
+            "testapp",
+            "encryptionapp",
+        }
+    )
 
     def db_for_read(self, model: Any, **hints: Any) -> str | None:
         return "events" if model._meta.app_label in self.labels else None

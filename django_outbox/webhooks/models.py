@@ -1,0 +1,7 @@
+"""The models of the app. Each direction defines its own, and Django finds them here."""
+
+from __future__ import annotations
+
+from django_outbox.webhooks.outgoing.models import Attempt, DeclaredEvent, Endpoint, EndpointState
+
+__all__ = ["Attempt", "DeclaredEvent", "Endpoint", "EndpointState"]
