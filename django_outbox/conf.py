@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Any, Literal, TypeAlias, TypeVar
@@ -23,6 +24,7 @@ from django_outbox.policies import (
     ArchiveConfig,
     CelerySettings,
     ConsumerSettings,
+    MailSettings,
     PublisherConfig,
     Retention,
     RetryPolicy,
@@ -66,6 +68,7 @@ class OutboxSettings:
     archive: ArchiveConfig | None = None
     consumers: ConsumerSettings = field(default_factory=ConsumerSettings)
     celery: CelerySettings = field(default_factory=CelerySettings)
+    mail: MailSettings = field(default_factory=MailSettings)
     topology: Any = field(default_factory=dict)
     """The unparsed value of the setting. rabbitmq/topology.py parses it."""
 
@@ -121,8 +124,23 @@ def add_route(route: Route, publisher: PublisherConfig) -> None:
     _read.cache_clear()
 
 
+AddedRoutes: TypeAlias = Callable[[], Mapping[Route, PublisherConfig]]
+#: Functions that derive such routes from other Django settings, and the names of those settings.
+_derived: dict[AddedRoutes, tuple[str, ...]] = {}
+
+
+def derive_routes(derive: AddedRoutes, *setting_names: str) -> None:
+    """Add the routes that ``derive`` returns. It is called again after one of these settings has changed."""
+    _derived[derive] = setting_names
+    _read.cache_clear()
+
+
+def _added_routes() -> dict[Route, PublisherConfig]:
+    return _added | {route: each for derive in _derived for route, each in derive().items()}
+
+
 def _reset(*, setting: str, **kwargs: Any) -> None:
-    if setting == "OUTBOX":
+    if setting == "OUTBOX" or any(setting in names for names in _derived.values()):
         _read.cache_clear()
 
 
@@ -391,19 +409,22 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
         key.lower(): reader.read(key, convert, getattr(defaults, key.lower()))
         for key, convert in _PLAIN.items()
     }
+    added = _added_routes()
+    retry = _retry(reader, defaults.retry)
     parsed = OutboxSettings(
         **plain,
         source=reader.read("SOURCE", _source, "") or _default_source(),
         publishers={
             **(_publishers(reader) or defaults.publishers),
-            **{route.publisher: publisher for route, publisher in _added.items()},
+            **{route.publisher: publisher for route, publisher in added.items()},
         },
-        routes=Routes((*_added, *_routes(reader, defaults.routes).routes)),
-        retry=_retry(reader, defaults.retry),
+        routes=Routes((*added, *_routes(reader, defaults.routes).routes)),
+        retry=retry,
         retention=_retention(reader.section("RETENTION", '{"published": timedelta(days=7)}')),
         archive=reader.read("ARCHIVE", _archive, None),
         consumers=_consumers(reader.section("CONSUMERS", '{"MAX_ATTEMPTS": 10}')),
         celery=_celery(reader.section("CELERY", '{"EXCLUDE": ["reports.*"]}')),
+        mail=_mail(reader, retry),
     )
     reader.find_unknown()
     _find_contradictions(reader, parsed)
@@ -537,6 +558,26 @@ def _celery(reader: SettingsReader) -> CelerySettings:
     )
     reader.find_unknown()
     return celery
+
+
+def _mail(outbox: SettingsReader, relay: RetryPolicy) -> MailSettings:
+    example, default = '{"MAX_BYTES": 10_000_000}', MailSettings()
+    options = outbox.read(
+        "MAIL", lambda value: _dict({} if value is None else value, example=example), None
+    )
+    reader = SettingsReader(options or {}, "OUTBOX['MAIL']", outbox.problems)
+    # A mail server that answers "try later" expects a retry in minutes, not in seconds.
+    base = relay.base if "BACKOFF_BASE" in outbox.options else default.retry.base
+    cap = reader.options.get("BACKOFF_CAP")
+    with suppress(WrongValue):
+        base = min(base, relay.cap if cap is None else _duration(cap))
+    mail = MailSettings(
+        backend=reader.read("BACKEND", text, default.backend),
+        max_bytes=reader.read("MAX_BYTES", _count, default.max_bytes),
+        retry=_retry(reader, replace(relay, base=base)),
+    )
+    reader.find_unknown()
+    return mail
 
 
 def pattern_list(value: Any, wanted: str = 'patterns: ["reports.*"]') -> tuple[str, ...]:

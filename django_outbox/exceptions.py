@@ -118,18 +118,26 @@ class InvalidKey(RefusedMessage):
 
 
 class MessageTooLarge(RefusedMessage):
-    """The message exceeds ``MAX_MESSAGE_BYTES``. Nothing was written.
+    """The message exceeds ``MAX_MESSAGE_BYTES`` or another size limit. Nothing was written.
 
     If the payload is far above the limit, ``size`` is a lower bound.
     """
 
-    def __init__(self, topic: str, size: int, limit: int, *, is_exact: bool = True) -> None:
+    def __init__(
+        self,
+        topic: str,
+        size: int,
+        limit: int,
+        *,
+        is_exact: bool = True,
+        setting: str = "OUTBOX['MAX_MESSAGE_BYTES']",
+    ) -> None:
         has = "has" if is_exact else "has at least"
         super().__init__(
             topic,
             "payload",
             f"{has} {size:,} bytes, but the limit is {limit:,}. Store the document elsewhere and send"
-            " its URL, or raise OUTBOX['MAX_MESSAGE_BYTES'].",
+            f" its URL, or raise {setting}.",
         )
         self.size = size
         self.limit = limit

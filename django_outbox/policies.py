@@ -84,6 +84,16 @@ class CelerySettings:
     """Whether task arguments are encrypted while they are stored in the outbox table."""
 
 
+@dataclass(frozen=True, slots=True)
+class MailSettings:
+    """The ``OUTBOX["MAIL"]`` setting: how e-mail is stored and sent."""
+
+    backend: str = "django.core.mail.backends.smtp.EmailBackend"
+    """The backend that sends the mail, in a project without Django's ``MAILERS`` setting."""
+    max_bytes: int = 25 * 1024 * 1024
+    retry: RetryPolicy = field(default_factory=lambda: RetryPolicy(base=timedelta(minutes=1)))
+
+
 _random = random.SystemRandom()
 #: A scheduled delay is extended by a random fraction up to this, so that retries spread out.
 SCHEDULE_JITTER = 0.1

@@ -25,6 +25,12 @@ _NO_WORD = re.compile(r"[\s.*#\x00-\x1f\x7f-\x9f]+")
 DJANGO_TASKS = "django-task"
 #: The first word of the topics of Celery task messages. It is also the alias of their publisher.
 CELERY_TASKS = "celery-task"
+#: The first word of the topics of e-mail.
+MAIL = "django-mail"
+#: The first word of the topics of incoming webhooks.
+INCOMING_WEBHOOKS = "incoming-webhook"
+#: The beginnings of the topics whose payload holds a whole document, which may be personal throughout.
+DOCUMENT_PREFIXES = (f"{MAIL}.", f"{INCOMING_WEBHOOKS}.")
 
 
 def form_problem(topic: str) -> str | None:
@@ -79,6 +85,22 @@ def pattern_regex(pattern: str) -> str:
 def matches(pattern: str, topic: str) -> bool:
     """Return whether the topic matches the pattern."""
     return re.match(pattern_regex(pattern), topic) is not None
+
+
+def subscribes(pattern: str, topic: str) -> bool:
+    """Return whether a consumer or an endpoint with this pattern receives the topic.
+
+    This differs from ``matches`` for e-mail and incoming webhooks. They are not the project's own events,
+    so a pattern has to spell out the first word of their topics, and ``#`` alone does not receive them.
+    """
+    return matches(pattern, topic) and may_subscribe(pattern, topic)
+
+
+def may_subscribe(pattern: str, topics: str) -> bool:
+    """Return False if ``topics``, a topic or a pattern, begins with a word that ``pattern`` must spell out but does not."""
+    return not topics.startswith(DOCUMENT_PREFIXES) or pattern.startswith(
+        topics[: topics.index(".") + 1]
+    )
 
 
 def overlap(pattern: str, other: str) -> bool:
@@ -176,6 +198,10 @@ class Kind(StrEnum):
     """A Celery task message, which a relay sends through the project's Celery app."""
     DEBEZIUM = "debezium"
     """An event that Debezium reads from the database's change log. Relays ignore it."""
+    MAIL = "mail"
+    """An e-mail, which a relay sends through the project's real mail backend."""
+    INCOMING_WEBHOOK = "incoming_webhook"
+    """A webhook from another system, for which a relay creates deliveries to this project's consumers."""
 
 
 #: The kinds of rows that ``enqueue()`` writes.

@@ -25,7 +25,7 @@ from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
 from django_outbox.messages import Message, TypedMessage
-from django_outbox.routing import matches, pattern_regex
+from django_outbox.routing import pattern_regex, subscribes
 
 #: A function that takes a Message, or a list of them for a batch consumer. Its return value is
 #: ignored.
@@ -110,7 +110,7 @@ class Consumer:
 
     def takes(self, topic: str) -> bool:
         """Return whether any of the consumer's patterns matches the topic."""
-        return any(matches(pattern, topic) for pattern in self.patterns)
+        return any(subscribes(pattern, topic) for pattern in self.patterns)
 
 
 _registered: dict[str, list[Consumer]] = {}

@@ -12,7 +12,7 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import Destination, DestinationKind
-from django_outbox.routing import covers, overlap
+from django_outbox.routing import covers, may_subscribe, overlap
 
 DATABASE_PUBLISHER: Final = "django_outbox.publishers.database.DatabasePublisher"
 
@@ -39,7 +39,7 @@ def routed_consumers() -> list[Consumer]:
 def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:
     """Return whether a topic under the pattern can reach a rule that selects it."""
     for position, (routed, is_selected) in enumerate(rules):
-        if is_selected and overlap(routed, pattern):
+        if is_selected and overlap(routed, pattern) and may_subscribe(pattern, routed):
             earlier = [each for each, _ in rules[:position]]
             if not covers(earlier, pattern):
                 return True

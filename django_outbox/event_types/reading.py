@@ -8,7 +8,7 @@ service's key that this service does not have.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import fields, replace
 from functools import cached_property
@@ -41,6 +41,13 @@ from django_outbox.messages import Message, json_fault, read_json
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
 #: A dummy value that has the form of an encrypted field.
 _ANY_SEALED = wrap("x.x.x.x.x")
+#: The functions that read messages which are not events, by the first word of their topics.
+_readers: dict[str, Callable[[Message], Message]] = {}
+
+
+def register_reader(first_word: str, reader: Callable[[Message], Message]) -> None:
+    """Let ``reader`` decrypt the messages whose topic starts with this word, instead of an event type."""
+    _readers[first_word] = reader
 
 
 def read_message(message: Message, *, open_sealed: bool = True) -> Message:
@@ -56,6 +63,8 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     :raises KeyDisabled: If one of this service's own keys is disabled.
     """
     __traceback_hide__ = True
+    if _readers and (reader := _readers.get(message.topic.partition(".")[0])):
+        return reader(message) if open_sealed else message
     newest = latest_version(message.topic)
     if newest is None:
         return _read_undescribed(message) if open_sealed else message

@@ -42,7 +42,10 @@ from django_outbox.event_types.registry import UNSEALED_SECRETS, EventType, all_
 from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
-from django_outbox.routing import DJANGO_TASKS
+from django_outbox.routing import DJANGO_TASKS, DOCUMENT_PREFIXES
+
+#: The field of a payload that holds an e-mail or an incoming webhook.
+CONTENT = "content"
 
 _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
@@ -218,11 +221,13 @@ def personal_members(topic: str, holder: list[Any]) -> list[Member]:
     """Return the fields of the payload ``holder[0]`` that must not be displayed.
 
     These are the fields that are encrypted, or that any version of the topic marks as personal or
-    forbidden. Fields nested inside such a field are not listed separately.
+    forbidden, and the content of an e-mail or an incoming webhook. Fields nested inside such a field are not listed separately.
     """
     __traceback_hide__ = True
     if is_wrapper(holder[0]):
         return [Member("", holder, 0)]
+    if topic.startswith(DOCUMENT_PREFIXES) and isinstance(holder[0], dict) and CONTENT in holder[0]:
+        return [Member(f"/{CONTENT}", holder[0], CONTENT)]
     found = {
         member.pointer: member
         for each in all_event_types()

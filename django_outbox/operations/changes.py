@@ -160,9 +160,10 @@ def _replay(rows: OutboxMessageQuerySet) -> int:
     routes = outbox_settings().routes
     captured: list[int] = []
     if routes.of_kind(Kind.DEBEZIUM).routes:
+        events = rows.published().filter(kind__in=EVENT_KINDS)
         captured = [
             pk
-            for pk, topic in rows.published().order_by("id").values_list("id", "topic")
+            for pk, topic in events.order_by("id").values_list("id", "topic")
             if (route := routes.route_for(topic)) and route.kind is Kind.DEBEZIUM
         ]
         database_for(rows.db).capture_again(captured)

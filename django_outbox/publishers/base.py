@@ -60,6 +60,8 @@ class Receipt:
     """
     delay: timedelta | None = None
     """How long a ``POSTPONED`` message should wait. If it is None, the relay chooses the delay."""
+    is_permanent: bool = False
+    """Whether a ``REJECTED`` message can never succeed, so that it is marked as dead without a retry."""
 
     @property
     def kind(self) -> str:

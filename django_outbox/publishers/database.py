@@ -15,7 +15,7 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import DestinationKind
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
-from django_outbox.routing import matches
+from django_outbox.routing import subscribes
 
 __all__ = ["DatabasePublisher"]
 
@@ -49,7 +49,7 @@ class DatabasePublisher(InProcessPublisher):
                 topic: [
                     destination_id
                     for destination_id, patterns in stored
-                    if any(matches(pattern, topic) for pattern in patterns)
+                    if any(subscribes(pattern, topic) for pattern in patterns)
                 ]
                 for topic in {message.topic for message in messages}
             }

@@ -85,6 +85,7 @@ class Relay:
         topics: TopicSelection = EVERY_TOPIC,
         by_priority: bool = False,
         watcher: Watcher = lambda condition: None,
+        label: str = "",
     ) -> None:
         """Create a relay and its publishers.
 
@@ -95,6 +96,7 @@ class Relay:
         :param by_priority: Whether to claim tasks by priority instead of by the time they became
             due.
         :param watcher: A function that receives the relay's condition after each loop iteration.
+        :param label: Added to the relay's name, which tells the relays of one process apart.
         :raises ImproperlyConfiguredOutbox: If a publisher cannot be created, or may take longer
             than the lease allows.
         """
@@ -107,7 +109,7 @@ class Relay:
         }
         if problems := lease_problems(self.settings, self._publishers):
             raise settings_error(problems)
-        self._name = f"{socket.gethostname()}:{os.getpid()}"
+        self._name = f"{socket.gethostname()}:{os.getpid()} {label}".rstrip()
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)

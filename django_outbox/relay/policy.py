@@ -333,6 +333,8 @@ def settlement(
             return Expired()
         case Outcome.NOT_SENT | Outcome.BROKER_DOWN | Outcome.POSTPONED:
             return Released()
+        case Outcome.REJECTED if receipt.is_permanent:
+            return Dead(receipt.reason, receipt.kind)
         case Outcome.REJECTED | Outcome.FAILED if attempts >= policy.max_attempts:
             return Dead(receipt.reason, receipt.kind)
         case Outcome.REJECTED | Outcome.FAILED:
