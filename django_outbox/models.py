@@ -517,6 +517,10 @@ class Delivery(models.Model):
     last_attempted_at = models.DateTimeField(_("last attempted at"), null=True, blank=True)
     # When it became done, dead or discarded.
     finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
+    # For a publisher: when it first reported the message as unroutable, since the last requeue.
+    unroutable_since = models.DateTimeField(
+        _("unroutable since"), null=True, blank=True, editable=False
+    )
 
     objects = DeliveryQuerySet.as_manager()
 
@@ -551,7 +555,14 @@ class Delivery(models.Model):
                 where=Q(may_unblock=True),
                 mysql_fields=["may_unblock", "destination", "id"],
             ),
-            # Pruning, and lists of dead deliveries.
+            # The dead letters of one destination.
+            VendorIndex(
+                name="django_outbox_delivery_dead",
+                fields=["destination", "id"],
+                where=Q(status="dead"),
+                mysql_fields=["destination", "status", "id"],
+            ),
+            # Pruning.
             VendorIndex(
                 name="django_outbox_delivery_ended",
                 fields=["status", "finished_at"],
@@ -793,6 +804,10 @@ class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
             )
         )
 
+    def without(self, feature: str) -> RelayProcessQuerySet:
+        """Return the running relays whose code is too old to have this feature, such as "deliveries"."""
+        return self.alive().exclude(features__contains=feature)
+
     def forgotten(self) -> RelayProcessQuerySet:
         """Return the relays that have sent no heartbeat for a day. Pruning deletes them."""
         return self.filter(seen_at__lt=DatabaseNow() - REMEMBERED)
@@ -807,6 +822,8 @@ class RelayProcess(models.Model):
     seen_at = models.DateTimeField(_("seen at"), db_default=DatabaseNow())
     stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
     version = models.CharField(_("version"), max_length=32, blank=True, db_default="")
+    # What the relay's code can do, as words with spaces between them. Older relays leave it empty.
+    features = models.CharField(_("features"), max_length=255, blank=True, db_default="")
     topics = models.TextField(_("topics"), blank=True, default="", db_default="")
     published = models.BigIntegerField(_("published"), default=0, db_default=0)
     failed = models.BigIntegerField(_("failed attempts"), default=0, db_default=0)

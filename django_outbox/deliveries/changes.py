@@ -38,6 +38,7 @@ _REOPENED: Final[dict[str, Any]] = {
     "attempts": 0,
     "available_at": DatabaseNow(),
     "finished_at": None,
+    "unroutable_since": None,
 }
 _DISCARDED: Final[dict[str, Any]] = {
     "status": DeliveryStatus.DISCARDED,

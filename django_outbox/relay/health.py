@@ -42,6 +42,8 @@ TOUCH_INTERVAL: Final = 1.0
 PROBE_INTERVAL: Final = 10.0
 #: Seconds that a stopping relay waits for a probe, which should end before its publisher is closed.
 _PROBE_GRACE: Final = 1.0
+#: What this code can do that older relays cannot. ``RelayProcess.objects.without()`` tests for these.
+FEATURES: Final = ("deliveries",)
 
 
 class Heartbeat:
@@ -80,6 +82,8 @@ class Heartbeat:
             "seen_at": DatabaseNow(),
             "stopped_at": DatabaseNow() if stopped else None,
             "version": django_outbox.__version__,
+            # After a rollback, an older relay may take over this row, and it would not clear the column.
+            "features": "" if stopped else " ".join(FEATURES),
             "topics": self._topics,
             "published": totals.published,
             "failed": totals.retried,
