@@ -81,15 +81,21 @@ def deliver(consumer: Consumer, message: Message) -> Disposition:
 
 
 def deliver_batch(
-    consumer: Consumer, messages: Sequence[Message], *, in_order: bool = False
+    consumer: Consumer,
+    messages: Sequence[Message],
+    *,
+    in_order: bool = False,
+    stop_at_dead: bool = False,
 ) -> list[Disposition]:
     """Process the messages with a batch consumer, and return one disposition per message.
 
     With ``in_order``, processing stops at the first message that must be redelivered. The messages
-    after it get no disposition.
+    after it get no disposition. With ``stop_at_dead`` too, it also stops at a dead letter.
     """
     report = partial(report_failure, consumer)
-    results = process_batch(consumer, messages, report, in_order=in_order)
+    results = process_batch(
+        consumer, messages, report, in_order=in_order, stop_at_dead=stop_at_dead
+    )
     return [
         dispose(consumer, message, result)
         for message, result in zip(messages, results, strict=not in_order)
@@ -384,6 +390,7 @@ def process_batch(
     on_failure: OnFailure,
     *,
     in_order: bool = False,
+    stop_at_dead: bool = False,
 ) -> list[Result]:
     """Process the messages with a batch consumer, and return their results in the same order.
 
@@ -393,6 +400,7 @@ def process_batch(
     If the handler raises, the result of the failing message is a ``Failed``. If the database is
     down, every message gets a ``Failed`` for which no attempt is counted. With ``in_order``, the
     messages after the first one that must be redelivered are not processed and get no result.
+    With ``stop_at_dead`` too, the same applies after a message that is dead-lettered.
     """
     results: dict[int, Result] = {}
     for group in _by_tenant(messages, in_order=in_order):
@@ -402,7 +410,7 @@ def process_batch(
                 stack.enter_context(in_tenant_of(group[0][1]))
             except Exception as error:
                 problem = error
-            batch = _Batch(declared, on_failure, in_order=in_order)
+            batch = _Batch(declared, on_failure, in_order=in_order, stop_at_dead=stop_at_dead)
             if problem is None:
                 _read_and_process(batch, group, in_order=in_order)
             else:
@@ -459,10 +467,12 @@ class _BatchItem:
 class _Batch:
     """The state of a batch that is being processed, including the result of each message so far."""
 
-    def __init__(self, declared: Consumer, on_failure: OnFailure, *, in_order: bool) -> None:
+    def __init__(
+        self, declared: Consumer, on_failure: OnFailure, *, in_order: bool, stop_at_dead: bool
+    ) -> None:
         self.is_over = False
         """Whether processing has stopped, because later messages must wait for a failed one."""
-        self._in_order = in_order
+        self._in_order, self._stop_at_dead = in_order, stop_at_dead
         self.declared = declared
         self.alias = inbox_alias(declared)
         self.database = database_for(self.alias)
@@ -478,7 +488,7 @@ class _Batch:
         self._on_failure(message, error, failed)
         if self._in_order:
             disposition = disposition_of(failed, message.attempt, retry_policy(self.declared))
-            self.is_over = not isinstance(disposition, GiveUp)
+            self.is_over = self._stop_at_dead or not isinstance(disposition, GiveUp)
 
     def fail_all(self, group: _Group, error: Exception) -> None:
         """Record the same error for each message.

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import reduce
 from operator import or_
+from typing import cast
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 from django.core.cache import BaseCache, caches
@@ -104,6 +105,8 @@ def process(declared: Consumer, message: Message) -> Processed:
     The message must come from ``Message.identified()``, and its tenant must be active.
     """
     row = inbox_row(message)
+    if declared.keeps_inbox:
+        return cast("Processed", declared.handler(message))
     if declared.mode is Mode.SEEN:
         return _process_seen(declared, message, row)
     database = database_for(inbox_alias(declared))
@@ -228,7 +231,7 @@ def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
         if handler is not None and not is_registered(consumer):
             return Consumer(name=consumer, handler=handler)
         consumer = consumer_named(consumer)
-    return consumer if handler is None else replace(consumer, handler=handler)
+    return consumer if handler is None else replace(consumer, handler=handler, keeps_inbox=False)
 
 
 # Stale messages: a message is stale if the consumer has already applied the same or a higher

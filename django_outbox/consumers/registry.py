@@ -88,6 +88,11 @@ class Consumer:
     """A function that is called with the message and the reason before the message is dead-lettered
     on a broker. It may be called more than once for the same message.
     """
+    keeps_inbox: bool = False
+    """Whether the handler skips duplicates and writes the inbox row itself, as that of Django tasks does.
+
+    The handler must then return a ``Processed``.
+    """
     event_classes: tuple[type[Any], ...] = ()
     """If there are any, the handler gets each message as a ``TypedMessage`` of one of these classes."""
 

@@ -758,7 +758,7 @@ def message_chunks(rows: Sequence[NewMessage]) -> Iterator[Sequence[NewMessage]]
 class WorkListener(ABC):
     """Let a relay sleep until new messages are enqueued.
 
-    A listener has its own connection and must not be shared between threads. Connection errors are
+    A listener has its own connection and only one thread may use it at a time. Connection errors are
     logged instead of raised, and the relay polls until the connection is restored.
     """
 

@@ -50,6 +50,11 @@ def will_roll_back(connection: BaseDatabaseWrapper) -> bool:
     return connection.needs_rollback or was_closed_in_transaction(connection)
 
 
+def commit_callbacks(connection: BaseDatabaseWrapper) -> int:
+    """Return how many ``on_commit`` callbacks the open transaction has."""
+    return len(connection.run_on_commit)
+
+
 def had_errors(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection has raised an error that may mean that it is broken."""
     return connection.errors_occurred

@@ -136,6 +136,7 @@ class PostgreSQLListener(WorkListener):
     def _connect(self) -> BaseDatabaseWrapper | None:
         """Open a connection that listens for new messages, or return None if there is a pooler."""
         connection = own_connection(self._alias)
+        connection.inc_thread_sharing()  # A worker's threads take turns at listening.
         notice_lost_server(connection)
         try:
             if not leads_to_server(connection):

@@ -61,6 +61,11 @@ class Incoming:
     """
     retries_may_reorder: bool = False
     """If True, a failed item goes to ``Source.retry()`` despite its key, and later items overtake it."""
+    retries_durably: bool = False
+    """If True, a failed item goes to ``Source.retry()`` despite its key, and the source keeps the order.
+
+    After that call, the source must report the later items with this key as lost.
+    """
     due_at: datetime | None = None
     """If this is in the future, the worker passes the item to ``Source.retry()`` for the remaining time.
 
@@ -70,6 +75,8 @@ class Incoming:
     """For transports without delays: the item blocks its ordering key in the worker until this time."""
     was_handled: bool = False
     """Set by the worker before ``Source.ack()``: False if the message was a duplicate or was skipped."""
+    reason: str = field(default="", repr=False)
+    """Set by the worker before ``Source.retry()``: why the item has to be delivered again."""
 
 
 class Source(ABC):
@@ -137,6 +144,13 @@ class Source(ABC):
 
     def is_drained(self) -> bool:
         """Return whether the last ``fetch()``, which was empty, proves that no message is due."""
+        return True
+
+    def waits_for_database(self, alias: str) -> bool:
+        """Return whether the worker pauses while this database of a consumer is down.
+
+        If not, the consumer's items go to ``Source.retry()`` and no attempt is counted.
+        """
         return True
 
     def flush(self) -> None:  # noqa: B027 - optional

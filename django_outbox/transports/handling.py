@@ -73,6 +73,11 @@ class Received:
         return self.item.ordering_key is not None and not self.item.retries_may_reorder
 
     @property
+    def retries_in_place(self) -> bool:
+        """Return whether the item waits in the worker's memory after a failure."""
+        return self.is_ordered and not self.item.retries_durably
+
+    @property
     def is_for_batches(self) -> bool:
         """Return whether the item may be handled together with others."""
         item = self.item
@@ -139,7 +144,8 @@ class Handlers:
         if message.attempt != item.failures + 1:
             message = replace(message, attempt=item.failures + 1)
         if item.consumer is not None:
-            return Received(item, message, self._named.get(item.consumer, ()))
+            named = self._named.get(item.consumer, ())
+            return Received(item, message, _matching(named, message.topic))
         matching = _matching(self._consumers, message.topic)
         queue = self._source.queues.get(item.queue)
         return Received(item, message, queue.readers(matching) if queue else matching)
@@ -183,7 +189,7 @@ class Handlers:
                 down = down or _unreachable_database(consumer, reached)
             if self._timed:
                 self._timed.record_duration(monotonic() - began, len(batch))
-            if not down:
+            if not down or not self._source.waits_for_database(down):
                 return [(batch[n], combined(dispositions[n])) for n in range(decided)]
             # Nothing is settled, because no other message would succeed either.
             is_back = self._wait_for_database(down)
@@ -201,7 +207,10 @@ class Handlers:
             with self._acking_in_transaction(consumer, part):
                 if consumer.batch:
                     messages = [each.message for each in part]
-                    dispositions += deliver_batch(consumer, messages, in_order=in_order)
+                    stops = any(each.item.retries_durably for each in part)
+                    dispositions += deliver_batch(
+                        consumer, messages, in_order=in_order, stop_at_dead=stops
+                    )
                 else:
                     dispositions.append(deliver(consumer, part[0].message))
             self._warn_if_slow(consumer, monotonic() - began)
@@ -253,7 +262,7 @@ class Handlers:
             if is_skipped:
                 notify(message_unwanted, queue=item.queue, message=message)
                 return SKIP
-        return dispose_unknown(message, is_ordered=received.is_ordered)
+        return dispose_unknown(message, is_ordered=received.retries_in_place)
 
     def _warn_of_unhandled(self, queue: str, topic: str, *, is_skipped: bool) -> None:
         warning = f"{queue} {topic}"

@@ -82,6 +82,11 @@ class Worker:
         self._max_messages: float = inf
         self._until_empty = False
 
+    @property
+    def count(self) -> int:
+        """Return the number of messages so far in ``run()``, counted as for ``max_messages``."""
+        return self._count
+
     def run(
         self,
         stop: Stop | None = None,
@@ -306,7 +311,7 @@ class Worker:
         attempt = received.message.attempt
         if self.source.is_lost(received.item):
             return
-        if isinstance(disposition, RetryLater | Postpone) and received.is_ordered:
+        if isinstance(disposition, RetryLater | Postpone) and received.retries_in_place:
             again = received.at_attempt(attempt + isinstance(disposition, RetryLater))
             self._retry_in_place(again, monotonic() + disposition.delay.total_seconds())
             return
@@ -325,9 +330,11 @@ class Worker:
             case Ack(processed):
                 item.was_handled = processed is not Processed.DUPLICATE
                 call = partial(source.ack, item)
-            case RetryLater(delay):
+            case RetryLater(delay, reason):
+                item.reason = reason
                 call = partial(source.retry, item, delay, failures=attempt)
-            case Postpone(delay):
+            case Postpone(delay, reason):
+                item.reason = reason
                 call = partial(source.retry, item, delay, failures=attempt - 1)
             case GiveUp(reason):
                 call = partial(source.dead_letter, item, reason)
