@@ -141,10 +141,9 @@ def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
                 " encrypted values need the keys."
             )
             return [_message("W002", f"Keyring {error}", hint)]
-        hint = (
-            "The keyring cannot be used until you fix this. To generate a new key, run:"
-            " manage.py outbox_keys generate"
-        )
+        hint = "The keyring cannot be used until you fix this."
+        if error.cause != "unreachable":
+            hint += " To generate a new key, run: manage.py outbox_keys generate"
         return [_message(_KEYRING_ERRORS[error.cause], f"Keyring {error}", hint)]
     except EncryptionError as error:
         return [_message("E001", str(error), "See docs/reference/encryption.md.")]

@@ -1,17 +1,16 @@
 """Read the ``OUTBOX_ENCRYPTION`` setting, and load and cache the keyrings.
 
 Nothing is read at import time. The setting and each keyring are loaded on first use, and again
-after Django's ``setting_changed`` signal. ``reload_keyrings()`` reloads the keyrings.
+after Django's ``setting_changed`` signal. ``reloading`` decides when a keyring is loaded again.
 """
 
 from __future__ import annotations
 
 import difflib
-import threading
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import Any, Literal
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
+from typing import Any, Literal, TypeVar
 
 from django.conf import settings as django_settings
 from django.core.signals import setting_changed
@@ -26,6 +25,7 @@ from django_outbox.encryption.keyrings import (
     forget_derived_keys,
     weakness,
 )
+from django_outbox.encryption.kms import KeyService, WrappedKeys
 from django_outbox.encryption.providers import (
     KeyProvider,
     SettingsKeys,
@@ -33,15 +33,26 @@ from django_outbox.encryption.providers import (
     load_ring,
     load_topic_keys,
 )
+from django_outbox.encryption.reloading import LoadedKeys
+
+Keys = TypeVar("Keys")
 
 #: The names of the keyring that encrypts values and the keyring that computes blind index tags.
 DEFAULT, INDEX = "default", "index"
 RINGS = (DEFAULT, INDEX)
-_KEYS = ("KEYRINGS", "TOPIC_KEYS", "ON_ERROR", "ALLOW_PLAINTEXT", "ALLOW_FOREIGN_TOKENS")
+_KEYS = (
+    "KEYRINGS",
+    "TOPIC_KEYS",
+    "ON_ERROR",
+    "ALLOW_PLAINTEXT",
+    "ALLOW_FOREIGN_TOKENS",
+    "KMS",
+    "RELOAD_INTERVAL",
+)
+_RELOAD_INTERVAL = 30.0
 
-_rings: dict[str, Keyring] = {}
-_topic_keys: dict[str, tuple[Key, ...]] = {}
-_lock = threading.RLock()
+_rings: dict[str, LoadedKeys[Keyring]] = {}
+_topic_keys: dict[str, LoadedKeys[tuple[Key, ...]]] = {}
 #: Callbacks that run whenever the keyrings are replaced. ``fingerprints`` registers one.
 on_change: list[Callable[[], None]] = []
 
@@ -58,6 +69,10 @@ class EncryptionSettings:
     allow_plaintext: frozenset[str] = frozenset()
     #: Contexts whose plaintext may look like the ciphertext of another library.
     allow_foreign_tokens: frozenset[str] = frozenset()
+    #: The key management services that wrap keys, by name.
+    key_services: Mapping[str, KeyService] = field(default_factory=dict, repr=False)
+    #: The seconds between reloads of a keyring, or None to never reload automatically.
+    reload_interval: float | None = _RELOAD_INTERVAL
 
 
 def encryption_settings() -> EncryptionSettings:
@@ -82,23 +97,17 @@ def settings_problems() -> list[tuple[str, str]]:
 
 
 def keyring(name: str = DEFAULT) -> Keyring:
-    """Return a keyring, loading it on first use.
+    """Return a keyring, loading it on first use and reloading it periodically.
 
     :param name: ``"default"`` for the encryption keys, or ``"index"`` for the blind index keys.
     :returns: The keyring that this process currently uses.
     :raises KeyringError: If the keyring is not configured, is invalid, or cannot be loaded.
     :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
     """
-    ring = _rings.get(name)
-    if ring is not None:
-        return ring
-    # The lock ensures that concurrent threads send only one request to a key service.
-    with _lock:
-        if name not in _rings:
-            ring = load_keyring(name)
-            refuse_shared_keys(ring, _rings.values())
-            _rings[name] = ring
-        return _rings[name]
+    loaded = _rings.get(name)
+    if loaded is None:
+        loaded = _rings.setdefault(name, _unloaded(name, _provider(name), _next_keyring))
+    return loaded.current()
 
 
 def keyring_if_configured() -> Keyring | None:
@@ -106,31 +115,59 @@ def keyring_if_configured() -> Keyring | None:
     return keyring() if DEFAULT in encryption_settings().providers else None
 
 
-def topic_keys(topic: str) -> tuple[Key, ...]:
+def topic_keys(topic: str, kid: str | None = None) -> tuple[Key, ...]:
     """Return the keys that another service exported for this topic.
 
     The result is empty if no key is configured, or if its environment variable or file does not
-    exist. Raise ``KeyringError`` if the keys are invalid or their provider is unreachable.
+    exist. Raise ``KeyringError`` if the keys are invalid or their provider is unreachable. If
+    ``kid`` is given and no key has that id, the keys are reloaded first.
     """
-    found = _topic_keys.get(topic)
-    if found is not None:
-        return found
-    provider = encryption_settings().topic_providers.get(topic)
-    if provider is None:
-        return ()
-    with _lock:
-        try:
-            return _topic_keys.get(topic) or _topic_keys.setdefault(
-                topic, load_topic_keys(provider, topic)
-            )
-        except KeyringError as error:
-            if error.cause != "empty":
-                raise
+    loaded = _topic_keys.get(topic)
+    if loaded is None:
+        provider = encryption_settings().topic_providers.get(topic)
+        if provider is None:
             return ()
+        loaded = _topic_keys.setdefault(topic, _unloaded(topic, provider, _next_topic_keys))
+    try:
+        keys = loaded.current()
+    except KeyringError as error:
+        if error.cause != "empty":
+            raise
+        return ()
+    return keys if kid is None or any(key.kid == kid for key in keys) else loaded.looking_for(kid)
 
 
 def load_keyring(name: str) -> Keyring:
     """Load and validate a keyring from its provider, without replacing the cached keyring."""
+    ring = load_ring(_provider(name), name)
+    _refuse_weak_keys(ring)
+    return ring
+
+
+def reload_keyrings() -> None:
+    """Reload all keyrings and topic keys that this process has loaded.
+
+    Call this function to pick up new keys now, instead of at the next automatic reload. If one
+    keyring fails to load, the process keeps using all of the old keys.
+
+    :raises KeyringError: If a keyring or topic key is invalid or cannot be loaded.
+    """
+    rings = {name: load_keyring(name) for name, each in list(_rings.items()) if each.keys}
+    for ring in rings.values():
+        refuse_shared_keys(ring, rings.values())
+    topics = {
+        topic: _next_topic_keys(topic, None)
+        for topic, each in list(_topic_keys.items())
+        if each.keys is not None
+    }
+    for name, ring in rings.items():
+        _rings[name].replace(_following(name, ring))
+    for topic, keys in topics.items():
+        _topic_keys[topic].replace(keys)
+    _forget_keys()
+
+
+def _provider(name: str) -> KeyProvider:
     provider = encryption_settings().providers.get(name)
     if provider is None:
         raise KeyringError(
@@ -139,28 +176,50 @@ def load_keyring(name: str) -> Keyring:
             cause="empty",
             place=name,
         )
-    ring = load_ring(provider, name)
-    _refuse_weak_keys(ring)
-    return ring
+    return provider
 
 
-def reload_keyrings() -> None:
-    """Reload all keyrings and topic keys that this process has loaded.
+def _unloaded(
+    name: str, provider: object, load: Callable[[str, Keys | None], Keys]
+) -> LoadedKeys[Keys]:
+    reloads = getattr(provider, "reloads", True)
+    return LoadedKeys(
+        name,
+        partial(load, name),
+        local=getattr(provider, "local", False),
+        interval=encryption_settings().reload_interval if reloads else None,
+        changed=_forget_keys,
+    )
 
-    Call this function to pick up new keys without a restart. If one keyring fails to load, the
-    process keeps using all of the old keys.
 
-    :raises KeyringError: If a keyring or topic key is invalid or cannot be loaded.
-    """
-    with _lock:
-        fresh = {name: load_keyring(name) for name in _rings}
-        for ring in fresh.values():
-            refuse_shared_keys(ring, fresh.values())
-        providers = encryption_settings().topic_providers
-        topics = {topic: load_topic_keys(providers[topic], topic) for topic in _topic_keys}
-        _rings.update(fresh)
-        _topic_keys.update(topics)
-        _forget_keys()
+def _next_keyring(name: str, old: Keyring | None) -> Keyring:
+    """Load the keyring that is to replace ``old``. Return ``old`` itself if nothing has changed."""
+    ring = load_keyring(name)
+    refuse_shared_keys(ring, [each.keys for each in list(_rings.values()) if each.keys])
+    for key in old or ():
+        if ring.keys.get(key.kid, key).fingerprint != key.fingerprint:
+            raise KeyringError(
+                "differs from the key that this process has under the same id. Put the old key"
+                " back, and give the new key a different id.",
+                kid=key.kid,
+                place=name,
+            )
+    return old if old is not None and old.keys == ring.keys else _following(name, ring)
+
+
+def _following(name: str, ring: Keyring) -> Keyring:
+    """Return a copy of the keyring that looks for unknown key ids in its later versions."""
+    return replace(ring, latest=partial(_latest, name))
+
+
+def _latest(name: str, kid: str) -> Keyring:
+    ring = keyring(name)
+    return ring if kid in ring.keys else _rings[name].looking_for(kid)
+
+
+def _next_topic_keys(topic: str, old: tuple[Key, ...] | None) -> tuple[Key, ...]:
+    keys = load_topic_keys(encryption_settings().topic_providers[topic], topic)
+    return old if keys == old else keys
 
 
 def _forget_keys() -> None:
@@ -215,8 +274,15 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
         problem = 'OUTBOX_ENCRYPTION["ON_ERROR"] must be "raise" or "sentinel".'
         hint = '"raise" is the default; "sentinel" shows a mask in place of an unreadable value.'
         problems.append((problem, hint))
+    interval = raw.get("RELOAD_INTERVAL", _RELOAD_INTERVAL)
+    if interval is not None and not (type(interval) in (int, float) and interval > 0):
+        problem = 'OUTBOX_ENCRYPTION["RELOAD_INTERVAL"] must be a positive number of seconds.'
+        problems.append((problem, "Use None to turn automatic reloading off."))
+    providers = _providers(raw, "KEYRINGS", problems)
     parsed = EncryptionSettings(
-        providers=_providers(raw, "KEYRINGS", problems),
+        providers=providers,
+        key_services=_key_services(raw, providers, problems),
+        reload_interval=interval,
         topic_providers=_providers(raw, "TOPIC_KEYS", problems),
         on_error=on_error,
         allow_plaintext=_contexts(raw, "ALLOW_PLAINTEXT", problems),
@@ -253,9 +319,8 @@ def _providers(
         if setting == "KEYRINGS" and name not in RINGS:
             problems.append(_unknown(container, name, RINGS))
         elif isinstance(entry, Mapping) and "BACKEND" in entry:
-            options = {str(key).lower(): value for key, value in entry.items() if key != "BACKEND"}
             try:
-                made[name] = import_string(entry["BACKEND"])(**options)
+                made[name] = _backend(entry)
             except (ImportError, TypeError, AttributeError) as error:
                 # The text of a TypeError names arguments, not their values.
                 hint = "BACKEND must be the dotted path of a key provider class."
@@ -274,6 +339,45 @@ def _providers(
     return made
 
 
+def _key_services(
+    settings: Mapping[str, Any], providers: Mapping[str, Any], problems: list[tuple[str, str]]
+) -> dict[str, KeyService]:
+    """Return the services in the ``KMS`` setting, and give each wrapped keyring its service."""
+    container, entries = 'OUTBOX_ENCRYPTION["KMS"]', settings.get("KMS", {})
+    hint = 'For example: "KMS": {"default": {"BACKEND": "django_outbox.encryption.kms.AwsKms"}}'
+    if not isinstance(entries, Mapping) or not all(
+        isinstance(entry, Mapping) and "BACKEND" in entry for entry in entries.values()
+    ):
+        problems.append((f"{container} must be a dict of dicts, each with a BACKEND.", hint))
+        return {}
+    made: dict[str, KeyService] = {}
+    for name, entry in entries.items():
+        try:
+            service = _backend(entry)
+        except (ImportError, TypeError, AttributeError) as error:
+            problems.append((f"{container}[{name!r}]: {error}.", hint))
+            continue
+        if isinstance(service, KeyService):
+            made[name] = service
+        else:
+            problems.append((f"{container}[{name!r}] has no wrap() and unwrap().", hint))
+    for name, provider in providers.items():
+        if not isinstance(provider, WrappedKeys):
+            continue
+        if provider.kms in made:
+            provider.service = made[provider.kms]
+        elif provider.kms not in entries:
+            problem = f"The keyring {name!r} needs {container}[{provider.kms!r}], which is not set."
+            problems.append((problem, hint))
+    return made
+
+
+def _backend(entry: Mapping[str, Any]) -> Any:
+    """Create the class that ``BACKEND`` names, with the other options as keyword arguments."""
+    options = {str(key).lower(): value for key, value in entry.items() if key != "BACKEND"}
+    return import_string(entry["BACKEND"])(**options)
+
+
 def _unknown(container: str, key: object, known: Collection[str]) -> tuple[str, str]:
     close = difflib.get_close_matches(str(key), known, n=1)
     guess = f" Did you mean {close[0]!r}?" if close else ""
@@ -282,11 +386,10 @@ def _unknown(container: str, key: object, known: Collection[str]) -> tuple[str, 
 
 def _reset(*, setting: str, **kwargs: Any) -> None:
     if setting in {"OUTBOX_ENCRYPTION", "SECRET_KEY"}:
-        with _lock:
-            _read.cache_clear()
-            _rings.clear()
-            _topic_keys.clear()
-            _forget_keys()
+        _read.cache_clear()
+        _rings.clear()
+        _topic_keys.clear()
+        _forget_keys()
 
 
 setting_changed.connect(_reset, dispatch_uid="django_outbox.encryption.conf")

@@ -165,9 +165,9 @@ def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
     tag, bar, header = before.rpartition(BAR)
     cipher = _ciphers(keyring, context).get(header + dot)
     if cipher is None:
-        # The value is damaged or its key cannot be used. These calls raise the matching error.
-        keyring.opening(parse(stored).kid)
-        raise DecryptionFailed(FAILED)
+        # These calls raise the matching error, unless the key is newer than the keyring.
+        key = keyring.opening(parse(stored).kid)
+        cipher = _cipher(key.secret, key.kid, context)
     try:
         # This also fails if the value is too short to hold a nonce and an authentication tag.
         return cipher.open(decode_bytes(body), tag if bar else None)

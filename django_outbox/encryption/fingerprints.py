@@ -205,21 +205,19 @@ def _code(error: Error) -> object:
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
     """Record the fingerprints of the active keys after ``migrate``.
 
-    This saves the application's own transactions from recording them. A keyring is skipped if it is
-    missing, is invalid, or is loaded over the network. The first write and the system checks handle
-    those keyrings.
+    This saves the application's own transactions from recording them. A keyring is skipped if it
+    cannot be loaded. The first write and the system checks handle those keyrings.
     """
     connection = connections[using]
     if KeyFingerprint._meta.db_table not in connection.introspection.table_names():
         return
     if conf.settings_problems():
         return
-    for name, provider in conf.encryption_settings().providers.items():
-        if provider.local:
-            with suppress(EncryptionError):
-                ring = conf.keyring(name)
-                for key in ring.active:
-                    _verify(ring, key, using, record=True)
+    for name in conf.encryption_settings().providers:
+        with suppress(EncryptionError):
+            ring = conf.keyring(name)
+            for key in ring.active:
+                _verify(ring, key, using, record=True)
 
 
 def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:

@@ -11,7 +11,7 @@ import base64
 import hmac
 import re
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import lru_cache
@@ -94,6 +94,8 @@ def forget_derived_keys() -> None:
 KID_CHARACTERS = "A-Za-z0-9_-"
 KID_LENGTH = 32
 _KID = re.compile(rf"[{KID_CHARACTERS}]{{1,{KID_LENGTH}}}")
+#: What a key begins with if a key management service has wrapped it.
+WRAPPED = "kms."
 _FINGERPRINT = re.compile(r"[0-9a-f]{16}")
 _QUOTES = frozenset("\"'“”„")
 #: Also a byte order mark that was decoded as Latin-1 or, byte by byte, as ASCII, and DOS's end-of-file mark.
@@ -162,6 +164,8 @@ class Keyring:
     primary: Key = field(repr=False)
     #: The keys that decrypt and search: first the primary key, then the retired keys.
     active: tuple[Key, ...] = field(repr=False)
+    #: Receives an unknown key id and returns the latest version of this keyring, which may have it.
+    latest: Callable[[str], Keyring] | None = field(default=None, repr=False)
 
     @classmethod
     def of(cls, name: str, keys: Iterable[Key]) -> Keyring:
@@ -219,9 +223,21 @@ class Keyring:
     def opening(self, kid: str) -> Key:
         """Return the key with this id, for decryption.
 
+        If the id is unknown, the key may have been added since the keyring was loaded, so it is
+        looked up in the latest version of the keyring.
+
         Raise ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed`` if the key cannot be used.
         """
         key = self.keys.get(kid)
+        if key is None and self.latest is not None:
+            try:
+                key = self.latest(kid).keys.get(kid)
+            except KeyringError as outage:
+                raise UnknownKey(
+                    f"is not in the keyring {self.name!r}, and the keyring could not be reloaded"
+                    f" ({outage}).",
+                    kid=kid,
+                ) from outage
         if key is None:
             raise UnknownKey(
                 f"is not in the keyring {self.name!r}. Either the key was removed, or the"
@@ -253,6 +269,12 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
         ``form``, ``length``, ``no-primary``, ``primaries``, ``same-kid`` or ``same-key``.
     """
     __traceback_hide__ = True
+    return parse_entries(text, name, key_from_text)
+
+
+def parse_entries(text: str, name: str, key_of: Callable[[str, str, str], Key]) -> Keyring:
+    """Parse a keyring like ``parse_keyring()``, passing each entry's three parts to ``key_of``."""
+    __traceback_hide__ = True
     text = without_invisible(text)
     lines = (line for line in text.splitlines() if not line.lstrip().startswith("#"))
     entries = re.findall(r"[^,\s]+", "\n".join(lines))
@@ -263,7 +285,7 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
         # Use a loop, because before Python 3.12 a comprehension has its own stack frame, and
         # exception pages would show the keys in it.
         for number, entry in enumerate(entries, 1):
-            keys.append(_parse_entry(number, entry))
+            keys.append(key_of(*_parts(number, entry)))
         return Keyring.of(name, keys)
     except KeyringError as error:
         error.place = name
@@ -291,6 +313,12 @@ def key_from_text(kid: str, state: str, text: str) -> Key:
         ) from None
     if known is KeyState.DESTROYED:
         return Key.destroyed(kid, text)
+    if text.startswith(WRAPPED):
+        raise KeyringError(
+            "is wrapped by a KMS. Set the keyring's BACKEND to"
+            " django_outbox.encryption.kms.WrappedKeys.",
+            kid=_shown(kid),
+        )
     raw = _base64(text)
     if raw is None:
         raise KeyringError("is not base64.", kid=_shown(kid))
@@ -336,13 +364,13 @@ def _base64(text: str) -> bytes | None:
         return None
 
 
-def _parse_entry(number: int, entry: str) -> Key:
+def _parts(number: int, entry: str) -> list[str]:
     __traceback_hide__ = True
     parts = entry.split(":")
     if len(parts) != 3:
         # Do not quote the entry, because it may be a key without its id.
         raise KeyringError(f"entry {number} is not of the form kid:state:key.")
-    return key_from_text(*parts)
+    return parts
 
 
 def is_kid(text: object) -> bool:

@@ -1,8 +1,8 @@
 """Key providers, which load keyrings from the settings, the environment, a file or a service.
 
-A provider is called when its keyring is first used, and again by ``reload_keyrings()``. A provider
-for a key service such as KMS or Vault loads the whole keyring in that one call, so encrypting and
-decrypting values never needs an external request.
+A provider is called when its keyring is first used, and again whenever the keyring is reloaded (see
+``reloading``). It loads the whole keyring in that one call, so encrypting and decrypting values
+never needs an external request.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ class KeyProvider(Protocol):
     concurrently for the same keyring. It should raise ``KeyringError`` if the keys are invalid. Any
     other exception means that the provider is unreachable. Messages then wait until the provider is
     back, and no attempt is counted.
+
+    ``load()`` is called again periodically and when a value names an unknown key. To prevent that,
+    give the class the attribute ``reloads = False``.
     """
 
     #: True if loading is fast and needs no network. The system checks then always validate the
@@ -67,6 +70,7 @@ class SettingsKeys:
     """
 
     local = True
+    reloads = False
 
     def __init__(self, keys: str | Mapping[str, Any]) -> None:
         self._keys = keys
@@ -109,21 +113,23 @@ class EnvironmentKeys:
     """
 
     local = True
+    reloads = False
 
     def __init__(self, variable: str) -> None:
         self._variable = variable
 
     def load(self, name: str) -> Keyring:
         """Return the keyring, or raise ``KeyringError`` if the variable is unset or invalid."""
-        return parse_keyring(self._read(name), name)
+        return parse_keyring(self.read(name), name)
 
     def load_topic(self, topic: str) -> Sequence[Key]:
         """Return the topic's keys, or raise ``KeyringError`` if the variable is unset or
         invalid.
         """
-        return parse_jwks(self._read(topic))
+        return parse_jwks(self.read(topic))
 
-    def _read(self, name: str) -> str:
+    def read(self, name: str) -> str:
+        """Return the variable's text. ``name`` is the keyring or topic to name in an error."""
         text = os.environ.get(self._variable, "")
         if not text.strip():
             raise KeyringError(
@@ -148,13 +154,14 @@ class FileKeys:
 
     def load(self, name: str) -> Keyring:
         """Return the keyring. Raise ``KeyringError`` if the file is unreadable or invalid."""
-        return parse_keyring(self._read(name), name)
+        return parse_keyring(self.read(name), name)
 
     def load_topic(self, topic: str) -> Sequence[Key]:
         """Return the topic's keys. Raise ``KeyringError`` if the file is unreadable or invalid."""
-        return parse_jwks(self._read(topic))
+        return parse_jwks(self.read(topic))
 
-    def _read(self, name: str) -> str:
+    def read(self, name: str) -> str:
+        """Return the file's text. ``name`` is the keyring or topic to name in an error."""
         try:
             raw = self.path.read_bytes()
             # Windows PowerShell writes UTF-16 if the output of a command is redirected to a file.

@@ -1,4 +1,4 @@
-"""The ``outbox_keys`` command, which generates, lists, exports and destroys keys."""
+"""The ``outbox_keys`` command, which generates, wraps, lists, exports and destroys keys."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.key_report import key_report
 from django_outbox.encryption.keyrings import KEY_BYTES, Key, KeyState, entry_of
+from django_outbox.encryption.kms import KeyService, WrappedKeys
+from django_outbox.encryption.kms.wrapped_keys import wrapped_entry
 from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.tenancy import UnknownTenant
@@ -27,11 +29,14 @@ from django_outbox.encryption.tenancy import UnknownTenant
 class Command(BaseCommand):
     """Manage encryption keys. System checks are skipped, so it can run before keys are set up."""
 
-    help = "Generate a key, show which keys are in use, export a topic's key, or destroy a key."
+    help = (
+        "Generate a key, wrap keys with a KMS, show which keys are in use, export a topic's key, or"
+        " destroy a key."
+    )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the subcommands ``generate``, ``status``, ``export`` and ``destroy``."""
+        """Add the subcommands ``generate``, ``wrap``, ``status``, ``export`` and ``destroy``."""
         actions = parser.add_subparsers(dest="action", required=True)
         generate = actions.add_parser("generate", help="print a new random key as a keyring entry")
         generate.add_argument("--kid", help="the id of the new key (default: today's date)")
@@ -41,6 +46,26 @@ class Command(BaseCommand):
             default=KeyState.PRIMARY.value,
             help="a primary key encrypts (the default); a retired key only decrypts and searches",
         )
+        generate.add_argument(
+            "--wrap", metavar="KMS_KEY", help="print the key only wrapped by this key of the KMS"
+        )
+        wrap = actions.add_parser(
+            "wrap", help="print a keyring with its keys wrapped, or wrapped again, by a KMS"
+        )
+        wrap.add_argument("kms_key", metavar="KMS_KEY", help="the name of the key in the KMS")
+        wrap.add_argument("--kid", help="print only the entry with this id (default: all entries)")
+        for each in (generate, wrap):
+            each.add_argument(
+                "--ring",
+                choices=conf.RINGS,
+                default=conf.DEFAULT,
+                help="the keyring; a wrapped key works in no other (default: default)",
+            )
+            each.add_argument(
+                "--kms",
+                help='the name of the service in OUTBOX_ENCRYPTION["KMS"] (default: the'
+                " keyring's own, or else default)",
+            )
         status = actions.add_parser(
             "status", help="list the keys and count the values that use each key"
         )
@@ -77,7 +102,15 @@ class Command(BaseCommand):
         try:
             match action:
                 case "generate":
-                    self.generate(options["kid"], KeyState(options["state"]))
+                    self.generate(
+                        options["kid"],
+                        KeyState(options["state"]),
+                        options["ring"],
+                        options["wrap"],
+                        options["kms"],
+                    )
+                case "wrap":
+                    self.wrap(options["ring"], options["kms_key"], options["kid"], options["kms"])
                 case "status":
                     self.status(as_json=options["json"], ignore=options["ignore"])
                 case "export":
@@ -87,13 +120,40 @@ class Command(BaseCommand):
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
 
-    def generate(self, kid: str | None, state: KeyState) -> None:
+    def generate(
+        self,
+        kid: str | None,
+        state: KeyState,
+        ring: str = conf.DEFAULT,
+        kms_key: str | None = None,
+        kms: str | None = None,
+    ) -> None:
         """Print a new key, generated from the operating system's random source."""
         kid = kid or f"{datetime.now(UTC):%Y%m%d}"
         key = Key.of(kid, os.urandom(KEY_BYTES), state)
-        self.stdout.write(entry_of(key))
+        if kms_key is not None:
+            self.stdout.write(wrapped_entry(_service(ring, kms), kms_key, ring, key))
+        elif kms is not None or (not conf.settings_problems() and _own_kms(ring)):
+            raise CommandError(
+                f"A key for the keyring {ring!r} must be wrapped. Pass --wrap with the name of the"
+                " key in the KMS, or --ring if the key is for another keyring."
+            )
+        else:
+            self.stdout.write(entry_of(key))
         self.stderr.write(
             "Add this key to the keyring. Store it separately from your database backups."
+        )
+
+    def wrap(self, ring: str, kms_key: str, kid: str | None, kms: str | None) -> None:
+        """Print the keyring's entries wrapped by this KMS key, or nothing if one of them fails."""
+        service = _service(ring, kms)
+        keys = [key for key in conf.load_keyring(ring) if kid in (None, key.kid)]
+        if not keys:
+            raise CommandError(f"The keyring {ring!r} has no key {kid!r}.")
+        self.stdout.write("\n".join([wrapped_entry(service, kms_key, ring, key) for key in keys]))
+        self.stderr.write(
+            f"Replace these entries in the keyring {ring!r}. The keys themselves are unchanged, so"
+            " no value needs to be re-encrypted, and older copies of the keyring still work."
         )
 
     def export(self, topic: str, kid: str | None, recipient: str) -> None:
@@ -134,3 +194,17 @@ class Command(BaseCommand):
             " below, everywhere. If outbox_keys status then finds no value that uses the"
             f" key, destroy every copy of the key:\n{entry_of(tombstone)}"
         )
+
+
+def _own_kms(ring: str) -> str | None:
+    """Return the name of the service that wraps this keyring, or None if it is not wrapped."""
+    provider = conf.encryption_settings().providers.get(ring)
+    return provider.kms if isinstance(provider, WrappedKeys) else None
+
+
+def _service(ring: str, kms: str | None) -> KeyService:
+    name = kms or _own_kms(ring) or "default"
+    service = conf.encryption_settings().key_services.get(name)
+    if service is None:
+        raise CommandError(f'OUTBOX_ENCRYPTION["KMS"][{name!r}] is not set.')
+    return service

@@ -1,0 +1,40 @@
+"""The adapter for AWS Key Management Service."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from django_outbox.encryption.kms.base import VendorService, Wrapped
+
+
+class AwsKms(VendorService):
+    """Wrap keys with a symmetric key in AWS KMS. Options go to ``boto3.client("kms")``."""
+
+    module, extra = "boto3", "aws-kms"
+    names = re.compile(r"[A-Za-z0-9:/_-]{1,2048}")
+    example = "alias/shop, a key id or an ARN"
+
+    def connect(self) -> Any:
+        """Return a client that does not retry, so that an outage is reported quickly."""
+        from boto3.session import Session
+        from botocore.config import Config
+
+        options = dict(self.options)
+        config = Config(
+            connect_timeout=self.timeout,
+            read_timeout=self.timeout,
+            retries={"total_max_attempts": 1},
+        ).merge(options.pop("config", Config()))
+        # boto3's default session is not thread-safe.
+        return Session().client("kms", config=config, **options)
+
+    def wrap(self, name: str, plaintext: bytes) -> Wrapped:
+        """Encrypt the bytes. The result names the key's ARN, because an alias can be reassigned."""
+        answer = self.client().encrypt(KeyId=self.checked(name), Plaintext=plaintext)
+        return Wrapped(answer["KeyId"], answer["CiphertextBlob"])
+
+    def unwrap(self, name: str, ciphertext: bytes) -> bytes:
+        """Decrypt the bytes."""
+        answer = self.client().decrypt(KeyId=self.checked(name), CiphertextBlob=ciphertext)
+        return bytes(answer["Plaintext"])

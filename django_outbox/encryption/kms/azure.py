@@ -1,0 +1,56 @@
+"""The adapter for Azure Key Vault."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from django_outbox.encryption.kms.base import VendorService, Wrapped
+
+_ALGORITHM = "RSA-OAEP-256"
+
+
+class AzureKeyVault(VendorService):
+    """Wrap keys with an RSA key in Azure Key Vault. Options go to ``KeyClient``.
+
+    The default ``credential`` is a ``DefaultAzureCredential``.
+    """
+
+    module, extra = "azure.keyvault.keys", "azure-kms"
+    names = re.compile(r"[A-Za-z0-9-]{1,127}(/[A-Za-z0-9]+)?")
+    example = "shop, or shop/<version>"
+
+    def __init__(self, **options: Any) -> None:
+        if options.keys().isdisjoint({"vault_url", "client"}):
+            raise TypeError("VAULT_URL is missing")
+        super().__init__(**options)
+
+    def connect(self) -> Any:
+        """Return a client that does not retry, so that an outage is reported quickly."""
+        from azure.keyvault.keys import KeyClient
+
+        options: dict[str, Any] = {
+            "connection_timeout": self.timeout,
+            "read_timeout": self.timeout,
+            "retry_total": 0,
+            **self.options,
+        }
+        if "credential" not in options:
+            from azure.identity import DefaultAzureCredential
+
+            options["credential"] = DefaultAzureCredential()
+        return KeyClient(**options)
+
+    def wrap(self, name: str, plaintext: bytes) -> Wrapped:
+        """Encrypt the bytes. The result names the key's version, because the ciphertext does not."""
+        key, _, version = self.checked(name).partition("/")
+        client = self.client()
+        version = version or client.get_key(key).properties.version
+        cipher = client.get_cryptography_client(key, key_version=version)
+        return Wrapped(f"{key}/{version}", cipher.wrap_key(_ALGORITHM, plaintext).encrypted_key)
+
+    def unwrap(self, name: str, ciphertext: bytes) -> bytes:
+        """Decrypt the bytes."""
+        key, _, version = self.checked(name).partition("/")
+        cipher = self.client().get_cryptography_client(key, key_version=version)
+        return bytes(cipher.unwrap_key(_ALGORITHM, ciphertext).key)
