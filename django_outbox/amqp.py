@@ -158,7 +158,7 @@ def from_amqp(
     attributes.setdefault("correlationid", properties.correlation_id)
     attributes.setdefault("source", properties.app_id)
     if "time" not in attributes:
-        attributes["time"] = _timestamp(properties.timestamp)
+        attributes["time"] = read_timestamp(properties.timestamp)
     return read_event(
         attributes,
         received_headers(others),
@@ -284,8 +284,8 @@ def _header_size(name: str, value: object) -> int:
     return size + (1 if value is None else 9)
 
 
-def _timestamp(value: object) -> datetime | None:
-    """Convert the ``timestamp`` property to a datetime.
+def read_timestamp(value: object) -> datetime | None:
+    """Convert a message's timestamp, in seconds or milliseconds since 1970, to a datetime.
 
     Return None if it is missing or invalid, because that is no reason to refuse the message.
     """

@@ -13,13 +13,12 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum, auto
 from hashlib import sha256
-from typing import Protocol
+from typing import Any, Protocol
 from uuid import UUID
 
-from django_outbox.amqp import ReceivedProperties, from_amqp
 from django_outbox.consumers.headers import DEAD_AT, QUEUE, REASON
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
-from django_outbox.messages import event_identity
+from django_outbox.messages import Message, event_identity
 
 
 class Decision(Enum):
@@ -46,8 +45,10 @@ class DeadLetter:
     queue: str
     """The queue from which the message was dead-lettered, or an empty string if it is unknown."""
     given_up_at: datetime | None
-    properties: ReceivedProperties = field(repr=False)
+    headers: Mapping[str, Any] = field(repr=False)
     body: bytes = field(repr=False)
+    decode: Callable[[], Message] = field(repr=False, compare=False)
+    """A function that returns the event in the broker's format, or raises ``MalformedMessage``."""
 
 
 @dataclass(slots=True)
@@ -167,10 +168,12 @@ class SeveralStores:
 
 
 def letter_of(
-    properties: ReceivedProperties,
+    headers: Mapping[str, Any],
     body: bytes,
-    routing_key: str = "",
+    decode: Callable[[], Message],
     *,
+    broker_id: object = None,
+    topic: str = "",
     reason: str = "",
     queue: object = None,
     time: object = None,
@@ -180,22 +183,22 @@ def letter_of(
     The keyword arguments are what the broker recorded about the message. Headers that a consumer
     added take precedence over them.
     """
-    headers = properties.headers
     try:
-        message = from_amqp(properties, body, routing_key=routing_key)
+        message = decode()
         message_id, topic = message.id, message.topic
     except MalformedMessage:  # It is malformed, or it is a task message without an event.
-        name = text_of(properties.message_id, headers.get("id")) or sha256(body).hexdigest()
+        name = text_of(broker_id, headers.get("id")) or sha256(body).hexdigest()
         message_id = event_identity("", name)
-        topic = text_of(headers.get("task"), properties.type, routing_key)
+        topic = text_of(headers.get("task"), topic)
     return DeadLetter(
         id=message_id,
         topic=topic,
         reason=text_of(headers.get(REASON)) or reason or "no reason was recorded",
         queue=text_of(headers.get(QUEUE), queue),
         given_up_at=_moment(headers.get(DEAD_AT)) or _moment(time),
-        properties=properties,
+        headers=headers,
         body=body,
+        decode=decode,
     )
 
 

@@ -9,8 +9,8 @@ from datetime import timedelta
 from typing import Any, NamedTuple, TypedDict
 
 from django_outbox.conf import SettingsReader, WrongValue, pattern_list, text
-from django_outbox.consumers.registry import Consumer, consumer_named
-from django_outbox.exceptions import OutboxError
+from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.routing import matches
 
 
@@ -77,6 +77,45 @@ class ConsumedQueue:
         if not self.consumers:
             return tuple(consumers)
         return tuple(each for each in consumers if each.name in self.consumers)
+
+
+def named_consumers(names: Sequence[str]) -> tuple[Consumer, ...]:
+    """Return the consumers with these names, or all consumers if ``names`` is empty.
+
+    Raise ``UnknownConsumer`` for an unknown name, and ``ImproperlyConfiguredOutbox`` if the project
+    has no consumer.
+    """
+    consumers = [consumer_named(name) for name in dict.fromkeys(names)] or all_consumers()
+    if not consumers:
+        raise ImproperlyConfiguredOutbox(
+            "No consumer is declared. Use @consumer in the consumers.py module of an installed app."
+        )
+    return tuple(consumers)
+
+
+def consumers_of(
+    queues: Sequence[ConsumedQueue], names: Sequence[str], where: str
+) -> tuple[Consumer, ...]:
+    """Return the consumers that read any of the queues, limited to ``names`` if it is not empty.
+
+    ``where`` names the setting that defines the queues. Raise ``ImproperlyConfiguredOutbox`` if
+    there is no queue or a queue has no consumer, and ``UnknownConsumer`` for an unknown name.
+    """
+    if not queues:
+        raise ImproperlyConfiguredOutbox(
+            f"No queue was given. Use --queue to name one of the queues in {where}['QUEUES']."
+        )
+    consumers = named_consumers(names)
+    readers: dict[str, Consumer] = {}
+    for queue in queues:
+        found = queue.readers(consumers)
+        if not found:
+            raise ImproperlyConfiguredOutbox(
+                f"None of the selected consumers reads the queue {queue.name!r}. Select one of those"
+                f" that {where} lists for it: {', '.join(queue.consumers)}."
+            )
+        readers |= {each.name: each for each in found}
+    return tuple(readers.values())
 
 
 def binding_matches(key: str, topic: str) -> bool:

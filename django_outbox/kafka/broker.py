@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.dead_letters import DeadLetterStore
-from django_outbox.consumers.receiver import Receiver, consumers_of
+from django_outbox.consumers.queues import consumers_of
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.capturing import Requirement, heartbeat_topic
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
@@ -27,6 +27,7 @@ from django_outbox.kafka.records import CONTENT_TYPE, PREFIX
 from django_outbox.messages import JSON_CONTENT_TYPE
 from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Finding
 from django_outbox.routing import Kind, Routes
+from django_outbox.transports import Worker
 
 #: Bytes that a record needs in addition to payload and headers: its key, CloudEvents attributes and framing.
 _RECORD_OVERHEAD: Final = 16 * 1024
@@ -102,20 +103,21 @@ class KafkaBroker(Broker):
         consumers: Sequence[str],
         prefetch: int,
         on_turn: Callable[[], object],
-    ) -> Receiver[Any]:
-        """Return a receiver that joins the consumer group of the given queue."""
-        from django_outbox.kafka.consumer import GroupReceiver
+    ) -> Worker:
+        """Return a worker that joins the consumer group of the given queue."""
+        from django_outbox.kafka.source import KafkaSource
 
-        if len(queues) != 1:
+        if len(queues) > 1:
             raise ImproperlyConfiguredOutbox(
                 "On Kafka, a queue is a consumer group, and a process can join only one. Start a"
                 " separate process for each --queue."
             )
         if not 1 <= prefetch <= 10_000_000:
             raise ImproperlyConfiguredOutbox("The prefetch must be between 1 and 10,000,000.")
-        queue = queue_of(self.alias, self._options, queues[0])
-        readers = consumers_of([queue], consumers, where(self.alias))
-        return GroupReceiver(self._options, queue, readers, where(self.alias), prefetch, on_turn)
+        groups = [queue_of(self.alias, self._options, name) for name in queues]
+        readers = consumers_of(groups, consumers, where(self.alias))
+        source = KafkaSource(self._options, groups[0], where(self.alias), prefetch)
+        return Worker(source, readers, on_turn=on_turn)
 
     def dead_letters(self) -> DeadLetterStore:
         """Return the object that lists, requeues and discards dead letters."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from time import monotonic
 from typing import Final
 from uuid import UUID, uuid4
@@ -20,10 +21,10 @@ from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit, le
 from django_outbox.consumers.headers import ROUTING_KEY
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.kafka.client import Client, Handshakes, Sending, error_name, new_consumer
-from django_outbox.kafka.consumer import LEFT_AT, AssignedPartition, Delivery, copy_of
 from django_outbox.kafka.options import GroupQueue, KafkaOptions
 from django_outbox.kafka.publisher import BROKER_DOWN, PARTITION_DOWN, UNROUTABLE, in_words
-from django_outbox.kafka.records import KafkaRecord, properties_of
+from django_outbox.kafka.received import LEFT_AT, AssignedPartition, Delivery, copy_of
+from django_outbox.kafka.records import KafkaRecord, from_kafka, headers_of
 from django_outbox.publishers.broker import BrokerUnavailable
 
 #: The header of a marker record. It contains the partition and offset of the removed dead letter.
@@ -134,7 +135,7 @@ class KafkaDeadLetters:
                 done.append((delivery, decision))
             elif not letter.queue:
                 visit.refused["the headers do not name the original queue"] += 1
-            elif LEFT_AT in letter.properties.headers:
+            elif LEFT_AT in letter.headers:
                 visit.refused[
                     "it was too large to be copied; its reason names the original record"
                 ] += 1
@@ -253,9 +254,9 @@ def _records(
 
 
 def _letter(delivery: Delivery) -> DeadLetter:
-    properties = properties_of(delivery.record, delivery.timestamp)
-    routing_key = text_of(properties.headers.get(ROUTING_KEY))
-    return letter_of(properties, delivery.record.value or b"", routing_key)
+    headers, value = headers_of(delivery.record), delivery.record.value or b""
+    decode = partial(from_kafka, headers, value, timestamp=delivery.timestamp)
+    return letter_of(headers, value, decode, topic=text_of(headers.get(ROUTING_KEY)))
 
 
 def _note(delivery: Delivery) -> KafkaRecord:

@@ -12,12 +12,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from django_outbox.amqp import from_amqp
+from django_outbox.amqp import read_timestamp, received_headers
 from django_outbox.cloudevents import (
     PACKED_HEADERS,
     PREFIXES,
     STRUCTURED_CONTENT_TYPES,
     attributes_of,
+    read_event,
+    split_headers,
 )
 from django_outbox.consumers.headers import ATTEMPTS, STILL_TO_WAIT
 from django_outbox.exceptions import MalformedMessage
@@ -45,26 +47,6 @@ class KafkaRecord:
     headers: tuple[tuple[str, bytes | None], ...] = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
-class RecordProperties:
-    """A Kafka record's metadata, presented as ``amqp.ReceivedProperties``."""
-
-    headers: Mapping[str, str | int | bytes | None] = field(repr=False)
-    content_type: str | int | bytes | None
-    content_encoding: str | int | bytes | None
-    timestamp: int | None
-    """Milliseconds since 1970, by the producer's clock or the broker's."""
-    message_id: None = None
-    type: None = None
-    correlation_id: None = None
-    app_id: None = None
-
-    @property
-    def is_event(self) -> bool:
-        """Whether the headers include any CloudEvents attribute."""
-        return any(name.lower().startswith(_ATTRIBUTES) for name in self.headers)
-
-
 def to_kafka(message: Message) -> KafkaRecord:
     """Return the Kafka record for a message.
 
@@ -83,12 +65,16 @@ def to_kafka(message: Message) -> KafkaRecord:
     return KafkaRecord(key, message.body.encode(), tuple(headers.items()))
 
 
-def from_kafka(record: KafkaRecord, properties: RecordProperties, *, attempt: int = 1) -> Message:
+def from_kafka(
+    headers: Mapping[str, object], value: bytes, *, timestamp: int | None = None, attempt: int = 1
+) -> Message:
     """Build a ``Message`` from a received Kafka record.
+
+    ``headers`` is the result of ``headers_of()``. ``timestamp`` is the record's time in milliseconds
+    since 1970, which is used if the event has no time of its own.
 
     :raises MalformedMessage: If a part of the record is invalid. The error names that part.
     """
-    value = record.value or b""
     if len(value) >= _PREAMBLE and value[0] == _MAGIC:
         schema = int.from_bytes(value[1:_PREAMBLE], "big")
         raise MalformedMessage(
@@ -96,27 +82,34 @@ def from_kafka(record: KafkaRecord, properties: RecordProperties, *, attempt: in
             f"is in Confluent's wire format, with the schema {schema} of a schema registry, which"
             " is not supported. Configure the producer to write plain JSON",
         )
-    message = from_amqp(properties, value, attempt=attempt)
-    if f"{PREFIX}{PACKED_HEADERS}" in properties.headers:
+    attributes, others = split_headers(headers)
+    content_type, encoding = others.pop(CONTENT_TYPE, None), others.pop(_ENCODING, None)
+    if content_type is None and not has_attributes(headers):
+        # Some producers cannot write headers, so assume that the value is a structured CloudEvent.
+        content_type = _STRUCTURED
+    if "time" not in attributes:
+        attributes["time"] = read_timestamp(timestamp)
+    message = read_event(
+        attributes, received_headers(others), value, content_type, encoding, attempt=attempt
+    )
+    if f"{PREFIX}{PACKED_HEADERS}" in headers:
         # Headers packed by Debezium have JSON types. Convert them to text like other Kafka headers.
         own = {name: _header_text(each) for name, each in message.headers.items()}
         message = replace(message, headers=own)
     return message
 
 
-def properties_of(record: KafkaRecord, timestamp: int | None) -> RecordProperties:
+def headers_of(record: KafkaRecord) -> dict[str, str | int | bytes | None]:
     """Decode the record's headers.
 
     If a name occurs more than once, the last value wins, as in Kafka's own clients.
     """
-    headers = dict(_decoded(record.headers))
-    found = RecordProperties(
-        headers, headers.pop(CONTENT_TYPE, None), headers.pop(_ENCODING, None), timestamp
-    )
-    if found.content_type is None and not found.is_event:
-        # Some producers cannot write headers, so assume that the value is a structured CloudEvent.
-        return RecordProperties(headers, _STRUCTURED, found.content_encoding, timestamp)
-    return found
+    return dict(_decoded(record.headers))
+
+
+def has_attributes(headers: Mapping[str, object]) -> bool:
+    """Return whether the headers include any CloudEvents attribute."""
+    return any(name.lower().startswith(_ATTRIBUTES) for name in headers)
 
 
 def _decoded(

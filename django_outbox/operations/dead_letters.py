@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from django_outbox.amqp import from_amqp
 from django_outbox.celery.format import from_task_message, is_task_message
 from django_outbox.consumers.dead_letters import (
     DeadLetter,
@@ -169,10 +168,10 @@ def read(letter: DeadLetter) -> Message:
 
     :raises MalformedMessage: If the dead letter does not contain a valid event.
     """
-    headers = letter.properties.headers
+    headers = letter.headers
     if is_task_message(headers):
         return from_task_message(headers, letter.body, letter.topic)
-    return from_amqp(letter.properties, letter.body, routing_key=letter.topic)
+    return letter.decode()
 
 
 def _masked(message: Message) -> str:

@@ -7,13 +7,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Any, ClassVar, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 from uuid import UUID
 
 from django_outbox.logs import Traceback
 from django_outbox.messages import Message
 
-__all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
+if TYPE_CHECKING:
+    from django_outbox.transports import Source
+
+__all__ = ["Bounded", "Outcome", "Publisher", "Receipt", "Receivable"]
 
 # Receipts, which report a publisher's result for each message.
 
@@ -79,6 +82,20 @@ class Bounded(Protocol):
     @property
     def longest_publish(self) -> timedelta:
         """Return the longest time that ``publish()`` can take, even if the broker hangs."""
+        ...
+
+
+@runtime_checkable
+class Receivable(Protocol):
+    """A publisher whose messages ``outbox_consume --publisher ALIAS`` can receive."""
+
+    def create_source(self, *, queues: Sequence[str], prefetch: int) -> Source:
+        """Return a new source for one worker, without connecting.
+
+        :param queues: The values of the ``--queue`` option. There may be none.
+        :param prefetch: The value of the ``--prefetch`` option.
+        :raises ImproperlyConfiguredOutbox: If the arguments do not suit this transport.
+        """
         ...
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, TypeVar
 
 from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.exceptions import OutboxError
@@ -20,8 +20,8 @@ from django_outbox.routing import Routes
 
 if TYPE_CHECKING:
     from django_outbox.consumers.dead_letters import DeadLetterStore
-    from django_outbox.consumers.receiver import Receiver
     from django_outbox.databases.capturing import Requirement
+    from django_outbox.transports import Worker
 
 
 class Broker(Protocol):
@@ -67,8 +67,8 @@ class Broker(Protocol):
         consumers: Sequence[str],
         prefetch: int,
         on_turn: Callable[[], object],
-    ) -> Receiver[Any]:
-        """Return a receiver for these queues that calls the named consumers, or all consumers.
+    ) -> Worker:
+        """Return a worker for these queues that calls the named consumers, or all consumers.
 
         Raise ``UnknownConsumer`` if a name is not registered.
         """

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.publishers.base import Bounded, Publisher
+from django_outbox.publishers.base import Bounded, Publisher, Receivable
 
 if TYPE_CHECKING:
-    from django_outbox.consumers.receiver import Receiver
     from django_outbox.publishers.broker import Broker
+    from django_outbox.transports import Source, Worker
 
 _publishers: dict[str, Publisher] = {}
 _lock = threading.Lock()
@@ -155,15 +155,15 @@ def receiver_for(
     *,
     publisher: str = "",
     on_turn: Callable[[], object] = lambda: None,
-) -> Receiver[Any]:
-    """Return a receiver that passes messages from queues to consumers. It does not connect yet.
+) -> Worker:
+    """Return a worker that passes messages from queues to consumers. It does not connect yet.
 
     :param queues: The names of the queues to read.
     :param consumers: The names of the consumers to call. The default is all consumers.
     :param prefetch: How many messages to fetch in advance for each queue or partition.
     :param publisher: The alias of the publisher whose broker has the queues. The default is the
         broker of ``OUTBOX["TOPOLOGY"]``, or else that of the ``default`` publisher.
-    :param on_turn: A function that is called on each iteration of the receiver's loop.
+    :param on_turn: A function that is called on each iteration of the worker's loop.
     :raises ImproperlyConfiguredOutbox: If the settings are invalid.
     :raises UnknownConsumer: If a name in ``consumers`` is not registered.
     """
@@ -175,12 +175,25 @@ def receiver_for(
     alias = publisher or "default"
     path = _broker_class(alias)
     connects_itself = isinstance(settings.topology, Mapping) and "URL" in settings.topology
+    if not path and (publisher or not connects_itself) and alias in settings.publishers:
+        backend = publisher_class(settings.publishers[alias].backend)
+        if hasattr(backend, "create_source"):
+            own = cast("Receivable", make_publisher(alias))
+            return _worker(own.create_source(queues=queues, prefetch=prefetch), consumers, on_turn)
     if not publisher and (connects_itself or path in ("", _TOPOLOGY_BROKER)):
         alias, path = "", _TOPOLOGY_BROKER
     if not path:
         raise ImproperlyConfiguredOutbox(
             f"Cannot receive messages through the publisher {publisher!r}. Choose a RabbitMQ"
-            " or Kafka publisher."
+            " or Kafka publisher, or one that has the method create_source()."
         )
     broker: Broker = import_string(path)(alias)
     return broker.receiver(queues, consumers, prefetch, on_turn)
+
+
+def _worker(source: Source, consumers: Sequence[str], on_turn: Callable[[], object]) -> Worker:
+    # These modules need Django's models, and this one is imported before the apps are loaded.
+    from django_outbox.consumers.queues import named_consumers
+    from django_outbox.transports import Worker
+
+    return Worker(source, named_consumers(consumers), on_turn=on_turn)

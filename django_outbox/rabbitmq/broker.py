@@ -11,10 +11,10 @@ from django_outbox.consumers.queues import binding_matches
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.exceptions import NoQueueOfConsumer
 from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Destination, Finding
-from django_outbox.rabbitmq.consumer import QueueConsumer, read_consumer_options
 from django_outbox.rabbitmq.dead_letters import RabbitMQDeadLetters
 from django_outbox.rabbitmq.management import read_bindings
 from django_outbox.rabbitmq.publisher import QueuePublisher, read_options
+from django_outbox.rabbitmq.source import create_worker, read_consumer_options
 from django_outbox.rabbitmq.topology import (
     WHERE,
     Binding,
@@ -26,6 +26,7 @@ from django_outbox.rabbitmq.topology import (
     topology,
 )
 from django_outbox.routing import Routes, matches
+from django_outbox.transports import Worker
 
 _NOT_ASKED = (
     "Only the bindings in OUTBOX['TOPOLOGY'] were compared, and the broker was not asked. Set"
@@ -97,10 +98,10 @@ class RabbitMQBroker(Broker):
         consumers: Sequence[str],
         prefetch: int,
         on_turn: Callable[[], object],
-    ) -> QueueConsumer:
-        """Return a receiver that consumes all the given queues over one connection."""
+    ) -> Worker:
+        """Return a worker that consumes all the given queues over one connection."""
         options = read_consumer_options(queues, consumers, prefetch, publisher=self.alias)
-        return QueueConsumer(options, on_turn)
+        return create_worker(options, on_turn)
 
     def dead_letters(self) -> RabbitMQDeadLetters:
         """Return the object that lists, requeues and discards dead letters."""

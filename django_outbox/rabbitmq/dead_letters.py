@@ -22,7 +22,7 @@ from uuid import UUID
 
 from pika.spec import ACCESS_REFUSED, NOT_FOUND, RESOURCE_LOCKED
 
-from django_outbox.amqp import BUCKETS, bucket_of
+from django_outbox.amqp import BUCKETS, bucket_of, from_amqp
 from django_outbox.consumers.dead_letters import (
     DeadLetter,
     Decision,
@@ -371,10 +371,13 @@ def _argument(value: str) -> int | bool | str:
 
 def _letter(delivery: Delivery) -> DeadLetter:
     death = _death_of(delivery.headers)
+    properties, key = delivery.properties, first_routing_key(delivery)
     return letter_of(
-        delivery.properties,
+        delivery.headers,
         delivery.body,
-        first_routing_key(delivery),
+        partial(from_amqp, properties, delivery.body, routing_key=key),
+        broker_id=properties.message_id,
+        topic=text_of(properties.type, key),
         reason=_BROKERS_REASONS.get(text_of(death.get("reason")), ""),
         queue=death.get("queue"),
         time=death.get("time"),

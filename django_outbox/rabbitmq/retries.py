@@ -7,15 +7,12 @@ briefly exist twice, but is never lost. See docs/decisions/rabbitmq.md.
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import Mapping
 from datetime import timedelta
-from time import monotonic
 from typing import Final
 from uuid import UUID, uuid4
 
 from django_outbox.amqp import BUCKETS, OWN_PREFIX, is_brokers
-from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import (
     ATTEMPTS,
     EXCHANGE,
@@ -24,15 +21,13 @@ from django_outbox.consumers.headers import (
     STILL_TO_WAIT,
     dead_letter_headers,
 )
-from django_outbox.consumers.receiver import log_given_up
-from django_outbox.logs import messages_in_words
-from django_outbox.policies import retry_delay
 from django_outbox.publishers.base import Outcome
 from django_outbox.rabbitmq.frames import Outgoing
 from django_outbox.rabbitmq.options import ConnectionOptions
 from django_outbox.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
 from django_outbox.rabbitmq.subscription import Delivery
 from django_outbox.rabbitmq.topology import Topology
+from django_outbox.transports import SourceUnavailable
 
 logger = logging.getLogger("django_outbox.brokers.rabbitmq")
 
@@ -49,8 +44,7 @@ def first_routing_key(delivery: Delivery) -> str:
 class Republisher:
     """Publishes copies of deliveries, and then acknowledges the originals.
 
-    If a copy is not confirmed, the delivery stays unacknowledged and publishing is retried later.
-    The prefetch limit bounds the number of such deliveries.
+    If a copy is not confirmed, the delivery stays unacknowledged and ``SourceUnavailable`` is raised.
 
     Only the handler thread may use this object. It has its own connection, because a broker that is
     low on memory stops reading from publishing connections, and the acks of other messages must
@@ -61,9 +55,6 @@ class Republisher:
         self._topology = topology
         options = RabbitMQOptions(connection, confirm_timeout=CONFIRM_TIMEOUT)
         self._publisher = ConfirmingPublisher("retries", options)
-        self._held: deque[tuple[Delivery, Outgoing]] = deque()
-        self._held_until = 0.0
-        self._failures = 0
 
     def retry(
         self, delivery: Delivery, delay: timedelta, attempts: int, *, may_be_poison: bool = False
@@ -79,43 +70,20 @@ class Republisher:
 
     def dead_letter(self, delivery: Delivery, reason: str) -> None:
         """Move the message to the dead-letter queue, with the reason in its headers."""
-        log_given_up(delivery.properties.message_id, delivery.queue, reason)
         headers = dead_letter_headers(reason, delivery.queue)
         key = self._topology.work_queue(delivery.queue).name
         exchange = self._topology.dead_letter_exchange
         self._republish(delivery, copy_of(delivery, exchange, key, headers))
 
-    def try_again(self, *, now: bool = False) -> None:
-        """Publish again the retries and dead letters that RabbitMQ has not confirmed.
-
-        Nothing happens until the backoff has passed, unless ``now`` is true.
-        """
-        if not self._held or (monotonic() < self._held_until and not now):
-            return
-        for _ in range(len(self._held)):
-            delivery, copy = self._held.popleft()
-            if not delivery.subscription.is_closed and not self._republish(delivery, copy):
-                return
-        self._failures = 0
-
-    def forget(self) -> None:
-        """Drop the unconfirmed copies. The broker will redeliver their originals."""
-        self._held.clear()
-
     def close(self) -> None:
         """Close the connection that publishes the copies."""
         self._publisher.close()
 
-    def _republish(self, delivery: Delivery, copy: Outgoing) -> bool:
-        """Publish the copy and settle the delivery.
-
-        Return False if this must be tried again later.
-        """
+    def _republish(self, delivery: Delivery, copy: Outgoing) -> None:
         (receipt,) = self._publisher.send([copy])
         if receipt.outcome is Outcome.CONFIRMED:
             delivery.ack()
-            return True
-        if receipt.outcome is Outcome.REJECTED and not receipt.is_unroutable:
+        elif receipt.outcome is Outcome.REJECTED and not receipt.is_unroutable:
             # This happens, for example, if the headers fill a frame and leave no room for the
             # reason.
             logger.error(
@@ -130,24 +98,10 @@ class Republisher:
                 },
             )
             delivery.reject()
-            return True
-        self._held.append((delivery, copy))
-        self._failures += 1
-        delay = retry_delay(self._failures, outbox_settings().outage).total_seconds()
-        self._held_until = monotonic() + delay
-        logger.error(
-            "%s left unacknowledged, because publishing to a wait queue or dead-letter queue"
-            " failed: %s. Trying again in %.1f s.",
-            messages_in_words(len(self._held)),
-            receipt.reason,
-            delay,
-            extra={
-                "event": "deliveries_held",
-                "count": len(self._held),
-                "reason": receipt.reason,
-            },
-        )
-        return False
+        else:
+            raise SourceUnavailable(
+                f"publishing to a wait queue or dead-letter queue failed: {receipt.reason}"
+            )
 
 
 def copy_of(

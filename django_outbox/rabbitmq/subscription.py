@@ -52,11 +52,6 @@ class Delivery(NamedTuple):
         """The message's headers."""
         return self.properties.headers
 
-    @property
-    def is_lost(self) -> bool:
-        """Whether the delivery's connection has closed, so that the broker will redeliver it."""
-        return self.subscription.is_closed
-
     def ack(self) -> None:
         """Acknowledge the delivery. This has no effect if the connection has closed."""
         self.subscription.ack(self.tag)

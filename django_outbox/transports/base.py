@@ -131,6 +131,10 @@ class Source(ABC):
         """
         return item.message or decode(item.headers, item.body, attempt=item.failures + 1)
 
+    def id_of(self, item: Incoming) -> str:
+        """Return the item's message id for the log. This must also work for a malformed item."""
+        return str(item.message.id if item.message else item.headers.get("ce-id", ""))
+
     def is_lost(self, item: Incoming) -> bool:
         """Return whether the item can no longer be settled, for example because its connection ended.
 

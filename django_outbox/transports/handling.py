@@ -173,7 +173,7 @@ class Handlers:
         """
         if self._leased:
             self._leased.start([each.item for each in batch])
-            batch = [each for each in batch if not self._source.is_lost(each.item)]
+        batch = [each for each in batch if not self._source.is_lost(each.item)]
         in_order = any(each.is_ordered for each in batch)
         while batch:
             dispositions: list[list[Disposition]] = [[] for _ in batch]
@@ -283,6 +283,22 @@ class Handlers:
             advice,
             extra={"event": "topic_unwanted", "queue": queue, "topic": topic},
         )
+
+
+def log_dead_letter(message_id: str, queue: str, reason: str) -> None:
+    """Log that a message has been dead-lettered."""
+    logger.error(
+        "Message %r from the queue %r is dead-lettered: %s",
+        message_id,
+        queue,
+        reason,
+        extra={
+            "event": "delivery_set_aside",
+            "queue": queue,
+            "message_id": message_id,
+            "reason": reason,
+        },
+    )
 
 
 def _without_running(

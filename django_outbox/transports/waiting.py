@@ -33,6 +33,8 @@ class Blocked:
     """What to do with the first item after the wait."""
     retrying: Received | None = None
     """The next attempt, if the first item is waiting for one."""
+    is_postponed: bool = False
+    """Whether the handler asked for the wait. It is then asked again if the item is redelivered."""
     is_settled: bool = False
     """Whether the first item is settled by now. Its source must then not be asked about it again."""
     behind: list[Fetched] = field(default_factory=list)
@@ -88,7 +90,12 @@ class Waiting:
                 # RabbitMQ takes a message back after its consumer_timeout, which may be shorter than the delay.
                 if len(self._interrupted) >= _MAX_REMEMBERED:
                     del self._interrupted[next(iter(self._interrupted))]
-                self._interrupted[again.identity] = blocked.until, again.message.attempt
+                until = 0.0 if blocked.is_postponed else blocked.until
+                self._interrupted[again.identity] = until, again.message.attempt
+
+    def was_interrupted(self, received: Received) -> bool:
+        """Return whether the message was lost while it waited for a retry."""
+        return bool(self._interrupted) and received.identity in self._interrupted
 
     def interrupted_wait(self, received: Received) -> tuple[float, int] | None:
         """Return the end of the delay and the next attempt, if the message was lost while it waited."""

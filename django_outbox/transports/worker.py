@@ -28,7 +28,13 @@ from django_outbox.transports.base import (
     SourceUnavailable,
     Stop,
 )
-from django_outbox.transports.handling import Fetched, Handlers, Received, Undecoded
+from django_outbox.transports.handling import (
+    Fetched,
+    Handlers,
+    Received,
+    Undecoded,
+    log_dead_letter,
+)
 from django_outbox.transports.waiting import Blocked, Waiting
 
 logger = logging.getLogger("django_outbox.consumers")
@@ -249,6 +255,7 @@ class Worker:
         if item.ordering_key is None or item.ordering_key not in batch_consumers:
             return False
         is_early = _seconds_until(item.hold_until) > 0 or _seconds_until(item.due_at) > 0
+        is_early |= isinstance(following, Received) and self._waiting.was_interrupted(following)
         return is_early or batch_consumers[item.ordering_key] != self._batched_by(following)
 
     def _queue_if_blocked(self, fetched: Fetched) -> bool:
@@ -313,7 +320,8 @@ class Worker:
             return
         if isinstance(disposition, RetryLater | Postpone) and received.retries_in_place:
             again = received.at_attempt(attempt + isinstance(disposition, RetryLater))
-            self._retry_in_place(again, monotonic() + disposition.delay.total_seconds())
+            until = monotonic() + disposition.delay.total_seconds()
+            self._retry_in_place(again, until, is_postponed=isinstance(disposition, Postpone))
             return
         if isinstance(disposition, GiveUp):
             for consumer in received.consumers:
@@ -321,8 +329,9 @@ class Worker:
                     consumer.on_dead_letter(received.message.identified(), disposition.reason)
         self._settle(received.item, disposition, attempt)
 
-    def _retry_in_place(self, again: Received, until: float) -> None:
-        self._waiting.block(Blocked(again.item, until, partial(self._handle_alone, again), again))
+    def _retry_in_place(self, again: Received, until: float, *, is_postponed: bool = False) -> None:
+        then = partial(self._handle_alone, again)
+        self._waiting.block(Blocked(again.item, until, then, again, is_postponed))
 
     def _settle(self, item: Incoming, disposition: Disposition, attempt: int) -> None:
         source = self.source
@@ -337,11 +346,15 @@ class Worker:
                 item.reason = reason
                 call = partial(source.retry, item, delay, failures=attempt - 1)
             case GiveUp(reason):
-                call = partial(source.dead_letter, item, reason)
+                call = partial(self._dead_letter, item, reason)
             case _ as never:
                 assert_never(never)
         self._unsettled.pop(item, None)
         self._waiting.settle(item, call)
+
+    def _dead_letter(self, item: Incoming, reason: str) -> None:
+        self.source.dead_letter(item, reason)
+        log_dead_letter(self.source.id_of(item), item.queue, reason)
 
     def _between_messages(self, *, idle: bool) -> None:
         self.on_turn()

@@ -146,7 +146,7 @@ def travel() -> None:
     from django_outbox import enqueue
     from django_outbox.event_types import event_type
     from django_outbox.models import OutboxMessage, Status
-    from django_outbox.rabbitmq.consumer import QueueConsumer, read_consumer_options
+    from django_outbox.rabbitmq.source import create_worker, read_consumer_options
     from django_outbox.relay.process import Stop
     from example_project.billing.services import draw_up_invoice, issue_invoice
     from tests.support.rabbitmq import blocking_connection
@@ -171,7 +171,7 @@ def travel() -> None:
     look_into(broker, "ledger")
     stop = Stop()
     consumer = threading.Thread(
-        target=QueueConsumer(read_consumer_options(["ledger"], [], 10)).run, args=[stop]
+        target=create_worker(read_consumer_options(["ledger"], [], 10)).run, args=[stop]
     )
     consumer.start()
     try:

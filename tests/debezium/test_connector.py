@@ -19,7 +19,7 @@ from django.db import connection, transaction
 from django_outbox import Message, enqueue
 from django_outbox.amqp import from_amqp
 from django_outbox.databases.capturing import heartbeat_topic
-from django_outbox.kafka.records import KafkaRecord, from_kafka, properties_of
+from django_outbox.kafka.records import KafkaRecord, from_kafka, headers_of
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.changes import replay
 from django_outbox.relay.loop import Relay
@@ -223,6 +223,6 @@ def test_kafka_gets_the_same_messages_whoever_publishes_them(
     messages = []
     for each in records:
         record = KafkaRecord(each.key(), each.value(), tuple(each.headers()))
-        messages.append(from_kafka(record, properties_of(record, None)))
+        messages.append(from_kafka(headers_of(record), record.value))
     assert messages[:3] == messages[3:]
     assert [record.key() for record in records[:1]] == [b"17/\xc3\xbc"]

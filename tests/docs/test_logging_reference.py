@@ -41,7 +41,11 @@ def calls() -> Iterator[tuple[str, ast.Call]]:
             match node:
                 case ast.Assign(targets=[ast.Name(id=name)], value=value):
                     assigned[name] = value
-                case ast.Call(func=ast.Attribute(value=ast.Name(id="logger"), attr=attr)):
+                case ast.Call(
+                    func=ast.Attribute(
+                        value=ast.Name(id="logger") | ast.Attribute(attr="logger"), attr=attr
+                    )
+                ):
                     if attr in METHODS:
                         for keyword in node.keywords:
                             if isinstance(keyword.value, ast.Name):

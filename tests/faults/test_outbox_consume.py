@@ -17,9 +17,8 @@ from django_outbox.consumers import Consumer
 from django_outbox.consumers.headers import POISON
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.rabbitmq.connection import Connection
-from django_outbox.rabbitmq.consumer import ConsumerOptions, QueueConsumer
+from django_outbox.rabbitmq.source import ConsumerOptions, RabbitMQSource, create_worker
 from django_outbox.rabbitmq.subscription import Subscription
-from django_outbox.relay.process import Stop
 from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
@@ -79,18 +78,24 @@ def test_what_it_left_alone_for_another_prefetch_is_not_overtaken(plant):
     """Each ack makes the rest seem feasible again, while the next deliveries come behind those."""
     consumers = (Consumer(name="slow", patterns=("#",), handler=lambda message: None),)
     options = ConsumerOptions((plant.queue,), consumers, plant.topology, plant.connection, 10)
-    consumer = QueueConsumer(options)
-    for _ in range(10):
-        plant.publish(order())
-    with closing(Stop()) as consumer.stop, closing(consumer.subscribe()) as subscription:
+    messages = [order() for _ in range(10)]
+    for message in messages:
+        plant.publish(message)
+    with closing(RabbitMQSource(options)) as source:
+        [first], [second] = source.fetch(1, PATIENCE), source.fetch(1, PATIENCE)
+        subscription = first.handle.subscription
         wait_until(lambda: subscription.unacked == 10, "all are handed over")
-        consumer.record_duration(0.08 * consumer.timeout, 1)
-        assert not consumer.should_continue()
-        subscription.take(1, timeout=PATIENCE)[0].ack()
+        source.record_duration(0.08 * 30 * 60, 1)
+        source.keep_alive(idle=False)
+        assert source.is_lost(second)
+        source.ack(first)
         wait_until(lambda: subscription.unacked == 9, "one is acknowledged")
-        assert not consumer.should_continue()
-    with closing(consumer.subscribe()):
-        assert consumer.should_continue()
+        source.keep_alive(idle=False)
+        assert source.is_lost(second)
+        [again] = source.fetch(1, PATIENCE)
+        assert source.is_lost(second)
+        assert not source.is_lost(again)
+        assert source.decode(again).id == messages[1].id
 
 
 def test_messages_that_are_read_together_are_handled_and_acknowledged_one_by_one(
@@ -323,16 +328,15 @@ def test_a_poison_message_takes_no_earlier_acks_with_it(database, plant, monkeyp
 
     def die(message: Any) -> None:
         if message.id == poison.id:
-            Connection.close(subscription)  # without the acks that are still gathered
+            Connection.close(worker.source._subscription)  # without the acks that are gathered
 
     consumers = (Consumer(name="mortal", patterns=("#",), handler=die),)
-    consumer = QueueConsumer(
+    worker = create_worker(
         ConsumerOptions((plant.queue,), consumers, plant.topology, plant.connection)
     )
     plant.publish(done)
     plant.publish(poison, headers={**to_amqp(poison).headers, POISON: 1})
-    with closing(Stop()) as consumer.stop, closing(consumer.subscribe()) as subscription:
-        consumer.handle(subscription.take(2, PATIENCE, linger=PATIENCE))
+    worker.run(max_messages=2)
     wait_until(lambda: plant.broker.count(plant.queue), "the poison is back")
     assert plant.broker.ids(plant.queue) == [poison.id]
 

@@ -12,7 +12,7 @@ from django_outbox import enqueue
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.registry import Handler
 from django_outbox.models import OutboxMessage
-from django_outbox.rabbitmq.consumer import ConsumerOptions, QueueConsumer
+from django_outbox.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from django_outbox.relay.settle import Totals
@@ -48,6 +48,6 @@ def consume(plant: Plant, *consumers: Consumer, calls: int = 1) -> None:
     counted = tuple(replace(each, handler=counting(each.handler)) for each in consumers)
     try:
         options = ConsumerOptions((plant.queue,), counted, plant.topology, plant.connection)
-        QueueConsumer(options).run(stop)
+        create_worker(options).run(stop)
     finally:
         stop.close()

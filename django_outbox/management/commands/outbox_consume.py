@@ -81,7 +81,7 @@ class Command(ProcessCommand):
                 on_turn=on_turn,
             )
             names = ", ".join(consumer.name for consumer in receiver.consumers)
-            self.stderr.write(f"Receiving from {receiver.source} for {names}.")
+            self.stderr.write(f"Receiving from {receiver.source.name} for {names}.")
             with (
                 console_log(self.stderr, options["verbosity"]),
                 quiet_pika(),

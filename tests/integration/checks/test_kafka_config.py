@@ -7,10 +7,9 @@ from django.core.management import CommandError, call_command
 pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed")
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.kafka.consumer import GroupReceiver
 from django_outbox.kafka.options import GroupQueue, valid_options
+from django_outbox.kafka.source import KafkaSource
 from django_outbox.operations.dead_letters import count_dead_letters
-from django_outbox.relay.process import Stop
 from tests.support.ports import free_port
 
 CHECK_IDS = ("django_outbox.W075", "django_outbox.W076", "django_outbox.W077")
@@ -93,9 +92,9 @@ def test_a_property_that_causes_a_warning_is_still_used(configure):
 
 
 def test_readers_name_the_property_that_the_consumer_refuses(configure):
-    receiver = GroupReceiver(configure(NEW_PROTOCOL), GroupQueue("ledger"), (), "OUTBOX")
+    source = KafkaSource(configure(NEW_PROTOCOL), GroupQueue("ledger"), "OUTBOX")
     with pytest.raises(ImproperlyConfiguredOutbox, match=r"session\.timeout\.ms"):
-        receiver.run(Stop())
+        source.fetch(1, 0)
     with pytest.raises(CommandError, match=r"session\.timeout\.ms"):
         call_command("outbox_dead_letters")
     assert count_dead_letters() == {"ledger.dead": None}

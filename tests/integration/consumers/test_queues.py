@@ -13,7 +13,7 @@ from django_outbox import Message
 from django_outbox.consumers import Consumer, consumer
 from django_outbox.contrib import prometheus
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.rabbitmq.consumer import read_consumer_options
+from django_outbox.rabbitmq.source import read_consumer_options
 from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, reason_of
@@ -94,7 +94,7 @@ def test_a_topic_that_no_consumer_wants_is_acknowledged_and_counted_where_the_qu
 def test_only_a_bounded_number_of_unhandled_topics_is_remembered(
     database, rabbitmq, outbox_settings, caplog, monkeypatch
 ):
-    monkeypatch.setattr("django_outbox.consumers.receiver.MAX_WARNED_TOPICS", 2)
+    monkeypatch.setattr("django_outbox.transports.handling.MAX_WARNED_TOPICS", 2)
     plant = Plant(rabbitmq, WITHOUT_CONSUMER="acknowledge")
     outbox_settings(**plant.outbox)
     for number in range(4):

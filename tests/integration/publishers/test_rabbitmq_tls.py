@@ -7,8 +7,8 @@ import pytest
 from django_outbox.consumers import Consumer
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
-from django_outbox.rabbitmq.consumer import ConsumerOptions, QueueConsumer
 from django_outbox.rabbitmq.options import read_connection_options
+from django_outbox.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.relay.process import Stop
 from tests.support.certificates import Authority
 from tests.support.messages import received
@@ -117,7 +117,7 @@ def test_a_consumer_waits_for_a_certificate_that_is_being_replaced(
     with closing(Stop()) as stop:
         ledger = Consumer(name="ledger", patterns=("#",), handler=lambda message: stop.set())
         options = ConsumerOptions((plant.queue,), (ledger,), plant.topology, connection)
-        consumer = Worker(QueueConsumer(options).run, stop)
+        consumer = Worker(create_worker(options).run, stop)
         wait_until(lambda: "TLS files cannot be used" in caplog.text, "it tells of the outage")
         away.rename(ca)
         consumer.result()

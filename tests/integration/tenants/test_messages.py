@@ -21,7 +21,7 @@ from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.exceptions import DuplicateMessageId, InvalidIdentifier
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
-from django_outbox.kafka.records import from_kafka, properties_of, to_kafka
+from django_outbox.kafka.records import from_kafka, headers_of, to_kafka
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
@@ -199,7 +199,7 @@ def test_the_tenant_survives_the_format_of_kafka():
     calls = recording()
     enqueued("acme")
     (record,) = map(to_kafka, Outbox().drain(publisher=ScriptedPublisher()))
-    deliver(consumer_named("ledger"), from_kafka(record, properties_of(record, None)))
+    deliver(consumer_named("ledger"), from_kafka(headers_of(record), record.value))
     assert [name for name, _ in calls] == ["acme"]
 
 

@@ -162,11 +162,11 @@ def test_a_retry_delay_survives_a_lost_connection():
 
     def handle(message):
         calls.append(message.id)
-        raise PostponeMessage(timedelta(days=1), "later")
+        raise ValueError
 
     source = Reconnecting(ordered=True)
     source.send(numbered(0, "a"))
-    drain(source, ledger(handle))
+    drain(source, ledger(handle, retry=[timedelta(days=1)]))
     assert (len(calls), len(source), source.fetches) == (1, 1, 3)
 
 

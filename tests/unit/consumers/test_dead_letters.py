@@ -5,7 +5,8 @@ from uuid import uuid4
 import pika
 import pytest
 
-from django_outbox.consumers.dead_letters import DeadLetter
+from django_outbox.amqp import from_amqp
+from django_outbox.consumers.dead_letters import letter_of
 from django_outbox.operations.dead_letters import content
 from django_outbox.rabbitmq.dead_letters import limit_in_force
 from django_outbox.rabbitmq.topology import NO_LIMIT
@@ -23,7 +24,7 @@ def test_a_letter_that_is_nested_too_deep_to_be_masked_is_not_shown(levels):
     }
     properties = pika.BasicProperties(content_type="application/json", headers=headers)
     body = b"[" * levels + b'"Erika"' + b"]" * levels
-    shown = content(DeadLetter(uuid4(), "invoice.issued", "", "ledger", None, properties, body))
+    shown = content(letter_of(headers, body, lambda: from_amqp(properties, body)))
     assert "nested too deep" in shown
     assert "Erika" not in shown
 

@@ -8,7 +8,13 @@ from django_outbox import Message
 from django_outbox.cloudevents import message_from, split_headers
 from django_outbox.consumers.headers import ATTEMPTS, failed_attempts
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.kafka.records import KafkaRecord, from_kafka, properties_of, to_kafka
+from django_outbox.kafka.records import (
+    KafkaRecord,
+    from_kafka,
+    has_attributes,
+    headers_of,
+    to_kafka,
+)
 from tests.support.messages import received
 from tests.support.strategies import messages
 
@@ -41,7 +47,7 @@ BINARY = (("ce_id", b"a"), ("ce_source", b"/shop"), ("ce_type", b"order.placed")
 
 def read(value: bytes | None, *headers: tuple[str, bytes | None]) -> Message:
     record = KafkaRecord(b"key", value, headers)
-    return from_kafka(record, properties_of(record, 1_700_000_000_000))
+    return from_kafka(headers_of(record), value or b"", timestamp=1_700_000_000_000)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +85,7 @@ def test_an_event_without_a_value_has_no_data():
 
 def test_what_log_compaction_alone_needs_is_no_event():
     tombstone = KafkaRecord(b"key", None, ())
-    assert not properties_of(tombstone, None).is_event
+    assert not has_attributes(headers_of(tombstone))
 
 
 def test_confluents_wire_format_is_named_with_the_schema():
@@ -90,4 +96,4 @@ def test_confluents_wire_format_is_named_with_the_schema():
 def test_a_count_of_more_digits_than_python_reads_is_no_count():
     """Its ValueError ended the consumer, and the next one that got the record."""
     record = KafkaRecord(None, b"{}", ((ATTEMPTS, b"9" * 5_000), *BINARY))
-    assert failed_attempts(properties_of(record, None).headers) == 0
+    assert failed_attempts(headers_of(record)) == 0

@@ -1,0 +1,78 @@
+"""A record that was read from a Kafka partition, and the copy that is sent to retry or dead-letter it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from confluent_kafka import Message as Polled
+from confluent_kafka import TopicPartition
+
+from django_outbox.amqp import OWN_PREFIX
+from django_outbox.consumers.headers import EXCHANGE, ROUTING_KEY
+from django_outbox.kafka.records import PREFIX, KafkaRecord
+
+#: The header that points to the original record, if its value was too large for the dead letter.
+LEFT_AT: Final = f"{OWN_PREFIX}left-at"
+
+
+@dataclass(eq=False, slots=True)
+class AssignedPartition:
+    """A partition that is currently assigned to this process."""
+
+    topic: str
+    number: int
+    proven: int = 0
+    """The number of messages from this partition that this process has handled.
+
+    The first messages may have crashed the previous owner, so batches start small and at most
+    double.
+    """
+    is_ours: bool = True
+    is_at_end: bool = False
+    """Whether the client has read the partition's last record."""
+
+    def at(self, offset: int) -> TopicPartition:
+        """Return the client's ``TopicPartition`` for an offset in this partition."""
+        return TopicPartition(self.topic, self.number, offset)
+
+
+class Delivery(NamedTuple):
+    """A received record, with its partition and offset."""
+
+    partition: AssignedPartition
+    offset: int
+    record: KafkaRecord
+    timestamp: int | None
+    """Milliseconds since 1970."""
+
+    @classmethod
+    def of(cls, partition: AssignedPartition, polled: Polled) -> Delivery:
+        """Create a delivery from a message that the client's poll returned."""
+        headers: Any = polled.headers()
+        record = KafkaRecord(polled.key(), polled.value(), tuple(headers or ()))
+        kind, timestamp = polled.timestamp()
+        return cls(partition, polled.offset() or 0, record, timestamp if kind else None)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self}>"
+
+    def __str__(self) -> str:
+        return f"{self.partition.topic}-{self.partition.number}@{self.offset}"
+
+
+def copy_of(
+    delivery: Delivery, added: Mapping[str, str], *, with_value: bool = True
+) -> KafkaRecord:
+    """Return a copy of a received record, replacing earlier retry headers with ``added``."""
+    record = delivery.record
+    first = {name: value for name, value in record.headers if name in (EXCHANGE, ROUTING_KEY)}
+    first.setdefault(EXCHANGE, delivery.partition.topic.encode())
+    if topic := dict(record.headers).get(f"{PREFIX}type"):
+        first.setdefault(ROUTING_KEY, topic)
+    headers = [each for each in record.headers if not each[0].startswith(OWN_PREFIX)]
+    headers += [*first.items(), *((name, text.encode()) for name, text in added.items())]
+    if not with_value:
+        headers.append((LEFT_AT, str(delivery).encode()))
+    return KafkaRecord(record.key, record.value if with_value else None, tuple(headers))

@@ -1,0 +1,463 @@
+"""Kafka as a ``Source``: read as a member of a consumer group, and commit, retry or dead-letter records.
+
+The worker's thread polls and runs the handlers, while the client's own threads fetch records and
+send heartbeats. An offset is stored after the handler's transaction commits. The client commits
+stored offsets every second and before it releases a partition. A message is therefore never
+skipped. It may be redelivered, and the inbox detects that.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, deque
+from collections.abc import Hashable, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
+from time import monotonic
+from typing import Final
+from uuid import uuid4
+
+from confluent_kafka import Consumer as KafkaClient
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+from confluent_kafka import Message as Polled
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.headers import (
+    ATTEMPTS,
+    POISON,
+    STILL_TO_WAIT,
+    dead_letter_headers,
+    failed_attempts,
+    has_poison_mark,
+    still_to_wait,
+)
+from django_outbox.kafka.client import Client, Sending, error_name, new_consumer
+from django_outbox.kafka.options import HANDSHAKE_ADVICE, GroupQueue, KafkaOptions
+from django_outbox.kafka.publisher import (
+    BROKER_DOWN,
+    ENDS_PRODUCER,
+    TOO_LARGE,
+    UNROUTABLE,
+    in_words,
+)
+from django_outbox.kafka.received import AssignedPartition, Delivery, copy_of
+from django_outbox.kafka.records import PREFIX, from_kafka, has_attributes, headers_of
+from django_outbox.messages import Message
+from django_outbox.routing import matches
+from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
+from django_outbox.transports.handling import log_dead_letter
+from django_outbox.transports.wire import refuse_too_large, require_json
+
+logger = logging.getLogger("django_outbox.consumers.kafka")
+
+#: Seconds to wait for more messages when a batch is not full.
+_LINGER: Final = 0.02
+#: During a batch, the client is polled at this interval in seconds, so that rebalances can proceed.
+_POLL_INTERVAL: Final = 5.0
+#: Seconds to wait for the brokers to list their topics.
+_ANSWER_TIMEOUT: Final = 10.0
+#: Seconds to wait for a connectivity probe. This is short because messages may be waiting.
+_PROBE_TIMEOUT: Final = 2.0
+#: Errors that an operator must fix: a missing topic, or no permission to read it or join the group.
+_SETUP_ERRORS: Final = UNROUTABLE | {"GROUP_AUTHORIZATION_FAILED"}
+
+
+class _Brokers(Enum):
+    """What is known about the connection to the brokers. The client reconnects by itself."""
+
+    UP = auto()
+    DOUBTFUL = auto()
+    """A connection was lost, which does not prove an outage."""
+    DOWN = auto()
+
+
+class KafkaSource(Source):
+    """Receives the records of one consumer group.
+
+    An item's ``handle`` is its ``Delivery``. Its ordering key is always its partition, because
+    committing an offset marks all earlier records as done.
+    """
+
+    logger = logger
+    timeout_advice = (
+        "If a handler runs for more than {:g} s, Kafka reassigns the partitions of this process"
+        " and redelivers the message. Make the handler faster, or increase"
+        " OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT']."
+    )
+
+    def __init__(
+        self, options: KafkaOptions, queue: GroupQueue, settings_path: str, prefetch: int = 100
+    ) -> None:
+        self.name = f"{queue.name} ({', '.join(queue.topics)})"
+        self.queues = {queue.name: queue}
+        self.settings_path = settings_path
+        self._options, self._queue = options, queue
+        timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
+        self._config = {
+            "queued.min.messages": prefetch,
+            **options.consumer_config(queue.name, timeout),
+            "enable.partition.eof": True,
+        }
+        self._longest_waits = {name: timedelta(seconds=each) for each, name in queue.wait_queues}
+        self._client: KafkaClient | None = None
+        self._producer: Client | None = None
+        self._partitions: dict[tuple[str, int], AssignedPartition] = {}
+        self._paused: set[Hashable] = set()
+        """The partitions that the worker has paused."""
+        self._is_all_paused = False
+        self._polled: deque[Delivery] = deque()
+        """The records that were polled but not yet returned by ``fetch()``."""
+        self._polled_at = 0.0
+        self._has_joined = False
+        self._has_received = False
+        self._brokers = _Brokers.UP
+        self._last_error = ""
+        self._unreported: SourceUnavailable | None = None
+        """An error from ``keep_alive()``, which the next ``fetch()`` raises."""
+
+    # Fetching.
+
+    def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
+        """Return the next records. Join the consumer group first if this has not happened yet."""
+        if error := self._unreported:
+            self._unreported = None
+            raise error
+        try:
+            client = self._connect() if self._client is None else self._client
+            if self._brokers is not _Brokers.UP and (problem := self._probe(client)):
+                raise self._outage(problem)
+            if self._is_all_paused:
+                self._is_all_paused = False
+                self._resume(
+                    [each for each in self._partitions.values() if each not in self._paused]
+                )
+            if not self._polled:
+                self._wait_for_records(client, limit, timeout)
+        except KafkaException as failure:
+            self._disconnect()
+            raise self._outage(error_name(failure)) from None
+        self._has_received |= bool(self._polled)
+        return [self._incoming(each) for each in self._take(limit)]
+
+    def _connect(self) -> KafkaClient:
+        config = {**self._config, "error_cb": self._on_error}
+        client = self._client = new_consumer(self._options, config, logger=logger)
+        try:
+            existing = client.list_topics(timeout=_ANSWER_TIMEOUT).topics
+        except KafkaException:
+            # Polling reveals the cause. No record can be lost, because nothing is subscribed yet.
+            client.poll(0)
+            raise
+        needed = (*self._queue.topics, self._queue.dead_letter_queue)
+        missing = [name for name in needed if name not in existing]
+        if missing and not self._has_received:
+            raise self._misconfigured(f"no topic {', '.join(missing)}")
+        self._brokers, self._last_error = _Brokers.UP, ""
+        client.subscribe(
+            list(self._queue.topics),
+            on_assign=self._on_assign,
+            on_revoke=self._on_revoke,
+            on_lost=self._on_revoke,
+        )
+        return client
+
+    def _wait_for_records(self, client: KafkaClient, limit: int, timeout: float) -> None:
+        until = monotonic() + timeout
+        self._poll(client, timeout)
+        # A poll also returns when a partition has been read to its end.
+        while not self._polled and (left := until - monotonic()) > 0:
+            self._poll(client, left)
+        if self._polled and limit > 1:
+            self._buffer(client.consume(limit - 1, _LINGER))
+
+    def _poll(self, client: KafkaClient, timeout: float) -> None:
+        self._polled_at = monotonic()
+        if (polled := client.poll(timeout)) is not None:
+            self._buffer([polled])
+
+    def _buffer(self, polled: Iterable[Polled]) -> None:
+        for each in polled:
+            partition = self._partitions.get((str(each.topic()), each.partition() or 0))
+            error = each.error()
+            if error and error.name() != "_PARTITION_EOF":
+                self._handle_error(error)
+            elif partition:
+                partition.is_at_end = bool(error)
+                if not error:
+                    self._polled.append(Delivery.of(partition, each))
+
+    def _take(self, limit: int) -> list[Delivery]:
+        """Remove and return up to ``limit`` polled records.
+
+        The first batch contains only one record from each partition. After that, the limit for a
+        partition is the number of its records that this process has handled successfully, not
+        counting duplicates.
+        """
+        polled, self._polled = self._polled, deque()
+        taken: list[Delivery] = []
+        number: Counter[AssignedPartition] = Counter()
+        for each in polled:
+            number[each.partition] += 1
+            fits = len(taken) < limit and number[each.partition] <= max(each.partition.proven, 1)
+            (taken if fits else self._polled).append(each)
+        return taken
+
+    def _incoming(self, delivery: Delivery) -> Incoming:
+        headers = headers_of(delivery.record)
+        item = Incoming(
+            handle=delivery,
+            body=delivery.record.value or b"",
+            headers=headers,
+            queue=self._queue.name,
+            failures=failed_attempts(headers),
+            # Kafka does not mark redeliveries, so the first record may have killed the last owner.
+            redelivered=not delivery.partition.proven or has_poison_mark(headers),
+            ordering_key=delivery.partition,
+            retries_may_reorder=not self._queue.is_ordered,
+        )
+        longest = self._longest_waits.get(delivery.partition.topic)
+        if longest and delivery.timestamp is not None:
+            # A retry waits in its partition for at most its topic's delay, and is then copied again.
+            with suppress(OverflowError, ValueError, OSError):  # The timestamp is out of range.
+                sent_at = datetime.fromtimestamp(delivery.timestamp / 1000, UTC)
+                item.due_at = sent_at + still_to_wait(headers)
+                item.hold_until = min(item.due_at, sent_at + longest)
+        return item
+
+    def decode(self, item: Incoming) -> Message | None:
+        """Return the record's message, or None for a tombstone or an event for another queue."""
+        delivery: Delivery = item.handle
+        refuse_too_large(item.body)
+        if delivery.record.value is None and not has_attributes(item.headers):
+            return None
+        message = from_kafka(
+            item.headers, item.body, timestamp=delivery.timestamp, attempt=item.failures + 1
+        )
+        is_bound = any(matches(pattern, message.topic) for pattern in self._queue.patterns)
+        return require_json(message) if message.topic and is_bound else None
+
+    def id_of(self, item: Incoming) -> str:
+        """Return the event's id from its headers, or else the record's topic, partition and offset."""
+        return str(item.headers.get(f"{PREFIX}id") or item.handle)
+
+    def is_lost(self, item: Incoming) -> bool:
+        """Return whether the partition was revoked, so that its new owner receives the record."""
+        return not item.handle.partition.is_ours
+
+    def is_connected(self) -> bool:
+        """Return whether the brokers answered the last request."""
+        return self._client is not None and self._brokers is _Brokers.UP
+
+    def is_drained(self) -> bool:
+        """Return whether every assigned partition is paused or has been read to its end."""
+        partitions = self._partitions.values()
+        is_read = all(each.is_at_end or each in self._paused for each in partitions)
+        return self._has_joined and is_read and not self._polled
+
+    # Settling.
+
+    def ack(self, item: Incoming) -> None:
+        """Store the offset after the record, which the client commits within a second."""
+        delivery: Delivery = item.handle
+        # Only a new inbox row proves that no earlier process got past this record. A failing record
+        # fails again after every restart.
+        delivery.partition.proven += item.was_handled
+        if self._client is not None:
+            with suppress(KafkaException):  # The partition was revoked in the meantime.
+                self._client.store_offsets(offsets=[delivery.partition.at(delivery.offset + 1)])
+
+    def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
+        """Copy the record to a retry topic, and store its offset once the copy is confirmed."""
+        wait = self._queue.wait_for(delay)
+        headers = {ATTEMPTS: str(failures), STILL_TO_WAIT: str(wait.time + wait.left)}
+        if item.redelivered:
+            headers[POISON] = "1"
+        if not self._copy(item, wait.queue, headers):
+            reason = self._dead_letter_without_value(item, item.reason)
+            log_dead_letter(self.id_of(item), item.queue, reason)
+        self.ack(item)
+
+    def dead_letter(self, item: Incoming, reason: str) -> None:
+        """Copy the record to the dead-letter topic, and store its offset once the copy is confirmed."""
+        headers = dead_letter_headers(reason, item.queue)
+        if not self._copy(item, self._queue.dead_letter_queue, headers):
+            self._dead_letter_without_value(item, reason)
+        self.ack(item)
+
+    def _dead_letter_without_value(self, item: Incoming, reason: str) -> str:
+        """Write a dead letter that only points to the original record, and return its reason."""
+        reason = f"{reason}; too large to be copied: {item.handle}"
+        headers = dead_letter_headers(reason, item.queue)
+        self._copy(item, self._queue.dead_letter_queue, headers, with_value=False)
+        return reason
+
+    def _copy(
+        self, item: Incoming, topic: str, headers: dict[str, str], *, with_value: bool = True
+    ) -> bool:
+        """Publish a copy of the record. Return False if its value is too large for the topic."""
+        sending = Sending(uuid4(), topic, copy_of(item.handle, headers, with_value=with_value))
+        if self._producer is None:
+            self._producer = Client(self._options)
+        deadline = monotonic() + self._options.confirm_timeout
+        error = self._producer.send([sending], deadline)[sending.message_id]
+        if self._producer.is_broken or error in ENDS_PRODUCER:
+            self._close_producer()
+        if error and not (with_value and error in TOO_LARGE):
+            raise SourceUnavailable(
+                f"the record {item.handle} could not be copied to {topic}, so its partition is"
+                f" paused: {in_words(error)}"
+            )
+        return not error
+
+    def flush(self) -> None:
+        """Commit the stored offsets now.
+
+        If the offset of a retried record were lost, both the original and its copy would be
+        delivered.
+        """
+        if self._client is None:
+            return
+        if self._brokers is _Brokers.DOUBTFUL:
+            self._probe(self._client)
+        if self._brokers is _Brokers.UP:  # In an outage, a commit blocks for session.timeout.ms.
+            # The commit fails if no offset is stored, or if this process was removed from the group.
+            with suppress(KafkaException):
+                self._client.commit(asynchronous=False)
+
+    def close(self) -> None:
+        """Commit the stored offsets and leave the consumer group."""
+        self._disconnect()
+        self._close_producer()
+
+    def _disconnect(self) -> None:
+        client, self._client = self._client, None
+        self._forget(self._partitions.values())
+        self._polled.clear()
+        self._has_joined = False
+        if client is not None:
+            client.close()
+
+    def _close_producer(self) -> None:
+        if self._producer is not None:
+            self._producer.close()
+        self._producer = None
+
+    # Waiting. The member keeps polling, or the group would evict it.
+
+    def pause(self, key: Hashable) -> None:
+        """Stop fetching records from this partition."""
+        if isinstance(key, AssignedPartition) and key.is_ours:
+            self._paused.add(key)
+            self._pause([key])
+
+    def resume(self, key: Hashable) -> None:
+        """Fetch records from this partition again."""
+        if isinstance(key, AssignedPartition) and key in self._paused:
+            self._paused.remove(key)
+            self._resume([key])
+
+    def keep_alive(self, *, idle: bool) -> None:
+        """Poll with all partitions paused, so that rebalances proceed. ``fetch()`` resumes them."""
+        if self._client is None or not (idle or monotonic() - self._polled_at > _POLL_INTERVAL):
+            return
+        self._is_all_paused = True
+        self._pause(self._partitions.values())
+        try:
+            self._poll(self._client, 0)
+        except KafkaException as failure:
+            self._disconnect()
+            self._unreported = self._outage(error_name(failure))
+
+    def _pause(self, partitions: Iterable[AssignedPartition]) -> None:
+        if self._client is not None:
+            with suppress(KafkaException):
+                self._client.pause([each.at(0) for each in partitions])
+
+    def _resume(self, partitions: Sequence[AssignedPartition]) -> None:
+        for each in partitions:
+            each.is_at_end = False  # Records may have arrived during the pause.
+        if self._client is not None:
+            with suppress(KafkaException):
+                self._client.resume([each.at(0) for each in partitions])
+
+    # Callbacks that the client calls during a poll.
+
+    def _on_assign(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
+        for each in partitions:
+            found = AssignedPartition(each.topic, each.partition)
+            self._partitions[each.topic, each.partition] = found
+        # A reassigned partition stays paused if it was paused when this client last owned it.
+        with suppress(KafkaException):
+            client.resume(list(partitions))
+        self._has_joined = True
+        self._log_assignment()
+
+    def _on_revoke(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
+        keys = [(each.topic, each.partition) for each in partitions]
+        self._forget([self._partitions[key] for key in keys if key in self._partitions])
+        self._log_assignment()
+
+    def _forget(self, partitions: Iterable[AssignedPartition]) -> None:
+        """Forget revoked partitions. Their unsettled records are redelivered to the next owner."""
+        for each in list(partitions):
+            each.is_ours = False
+            self._paused.discard(each)
+            del self._partitions[each.topic, each.number]
+
+    def _log_assignment(self) -> None:
+        logger.info(
+            "In the consumer group %r, this process now reads %d partitions.",
+            self._queue.name,
+            len(self._partitions),
+            extra={
+                "event": "partitions_assigned",
+                "queue": self._queue.name,
+                "count": len(self._partitions),
+            },
+        )
+
+    def _on_error(self, error: KafkaError) -> None:
+        # Keep a handshake error, which is more informative than the "all brokers down" that follows
+        # it.
+        if error.name() != "_ALL_BROKERS_DOWN" or self._last_error not in HANDSHAKE_ADVICE:
+            self._last_error = error.name()
+        if error.name() in BROKER_DOWN and self._brokers is _Brokers.UP:
+            self._brokers = _Brokers.DOUBTFUL
+
+    # Handling errors and outages.
+
+    def _handle_error(self, error: KafkaError) -> None:
+        """Log the error, or raise if the client is unusable or an operator must fix the setup."""
+        if error.name() in _SETUP_ERRORS and not self._has_received:
+            raise self._misconfigured(in_words(error.name()))
+        if error.fatal() or error.name() in _SETUP_ERRORS:
+            raise KafkaException(error)
+        logger.warning(
+            "Kafka: %s.",
+            in_words(error.name()),
+            extra={"event": "receiving_error", "reason": error.name()},
+        )
+
+    def _misconfigured(self, problem: str) -> SourceMisconfigured:
+        queue = self._queue
+        return SourceMisconfigured(
+            f"Kafka at {self._options.address}: {problem}. Run manage.py outbox_topology to create"
+            f" the topics of the queue {queue.name!r}. outbox_consume needs permission to read"
+            f" {', '.join(queue.topics)}, to read the group {queue.name!r}, and to write to"
+            f" {queue.dead_letter_queue!r}."
+        )
+
+    def _probe(self, client: KafkaClient) -> str:
+        """Find out whether the brokers answer. Return the name of the error if they do not."""
+        try:
+            client.list_topics(timeout=_PROBE_TIMEOUT)
+        except KafkaException as error:
+            self._brokers = _Brokers.DOWN
+            return error_name(error)
+        self._brokers, self._last_error = _Brokers.UP, ""
+        return ""
+
+    def _outage(self, error: str) -> SourceUnavailable:
+        errors = dict.fromkeys(in_words(each) for each in (error, self._last_error) if each)
+        return SourceUnavailable(f"Kafka at {self._options.address}: {', '.join(errors)}")

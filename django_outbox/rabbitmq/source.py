@@ -1,0 +1,295 @@
+"""RabbitMQ as a ``Source``: subscribe to queues, and acknowledge, retry or dead-letter their messages.
+
+The worker's thread runs the handlers, and the connection's I/O thread sends heartbeats and acks. A
+failed message goes to a wait queue, and so does not block later messages unless its queue is ordered.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from time import monotonic
+from typing import Final
+
+from pika.spec import ACCESS_REFUSED
+
+from django_outbox.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.headers import failed_attempts, has_poison_mark, still_to_wait
+from django_outbox.consumers.policy import Prefetch
+from django_outbox.consumers.queues import consumers_of
+from django_outbox.consumers.registry import Consumer
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage
+from django_outbox.messages import Message
+from django_outbox.rabbitmq.connection import CloseReason
+from django_outbox.rabbitmq.options import ConnectionOptions
+from django_outbox.rabbitmq.retries import Republisher, first_routing_key
+from django_outbox.rabbitmq.subscription import Delivery, Subscription
+from django_outbox.rabbitmq.topology import WHERE, Topology, configured_connection, topology
+from django_outbox.transports import (
+    Incoming,
+    Source,
+    SourceMisconfigured,
+    SourceUnavailable,
+    Worker,
+)
+from django_outbox.transports.wire import refuse_too_large, require_json
+
+logger = logging.getLogger("django_outbox.consumers.rabbitmq")
+
+#: RabbitMQ does not tell a consumer that a queue is empty, so this many seconds of silence count as that.
+_DRAINED_AFTER: Final = 1.0
+#: Seconds to wait for more messages when a batch is not full.
+_LINGER: Final = 0.02
+#: The number of deliveries that are parsed together, although they are handled one at a time.
+#: Parsing each one between two transactions is much slower, because the CPU caches are cold.
+_READ_AHEAD: Final = 25
+#: A message that was redelivered this many times is suspected of crashing its consumer.
+_POISON_REDELIVERIES: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerOptions:
+    """The queues, consumers and prefetch limit of one ``outbox_consume`` process."""
+
+    queues: tuple[str, ...]
+    """The queue names. A partitioned queue can be given by its name without a partition number."""
+    consumers: tuple[Consumer, ...]
+    topology: Topology
+    connection: ConnectionOptions
+    prefetch: int = 100
+    """The maximum number of unacknowledged deliveries for each queue."""
+
+    @property
+    def consumed(self) -> tuple[str, ...]:
+        """The names of the queues to subscribe to, with each partition listed separately."""
+        names: list[str] = []
+        for name in self.queues:
+            queue = self.topology.work_queue(name)
+            names += queue.names if name == queue.name else (name,)
+        return tuple(names)
+
+
+def read_consumer_options(
+    queues: Sequence[str],
+    names: Sequence[str] = (),
+    prefetch: int = 100,
+    *,
+    publisher: str = "",
+) -> ConsumerOptions:
+    """Return the options for consuming these queues. If ``names`` is empty, all consumers of the
+    queues are used.
+
+    :raises ImproperlyConfiguredOutbox: If a setting is invalid or no consumer is declared.
+    :raises UnknownConsumer: If no consumer has one of the given names.
+    """
+    connection, known = configured_connection(publisher), topology(publisher)
+    if not 1 <= prefetch <= 65_535:
+        raise ImproperlyConfiguredOutbox("The prefetch must be between 1 and 65,535.")
+    consumers = consumers_of([known.work_queue(queue) for queue in queues], names, WHERE)
+    return ConsumerOptions(tuple(queues), consumers, known, connection, prefetch)
+
+
+def create_worker(options: ConsumerOptions, on_turn: Callable[[], object] = lambda: None) -> Worker:
+    """Return a worker that runs the consumers on the queues. It does not connect yet."""
+    return Worker(RabbitMQSource(options), options.consumers, on_turn=on_turn)
+
+
+class RabbitMQSource(Source):
+    """Receives from RabbitMQ queues over one connection. An item's ``handle`` is its ``Delivery``."""
+
+    logger = logger
+    settings_path = WHERE
+    timeout_advice = (
+        "RabbitMQ waits {:g} s for an ack (consumer_timeout), and then requeues the message and"
+        " disconnects the consumer. Make the handler faster, or increase both consumer_timeout"
+        " and OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT']."
+    )
+
+    def __init__(self, options: ConsumerOptions) -> None:
+        batch = max((each.batch or 1 for each in options.consumers), default=1)
+        self.name = ", ".join(options.consumed)
+        self.queues = {name: options.topology.work_queue(name) for name in options.consumed}
+        self.fetch_size = batch if batch > 1 else _READ_AHEAD
+        self._linger = _LINGER if batch > 1 else 0.0
+        self._options = options
+        self._ordering_keys = {name: name for name, each in self.queues.items() if each.is_ordered}
+        self._republisher = Republisher(options.connection, options.topology)
+        self._timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
+        self._prefetch = Prefetch(max(options.prefetch, 2 * batch), len(self.queues), self._timeout)
+        self._subscription: Subscription | None = None
+        self._has_received = False
+        self._has_reduced = False
+        self._must_resubscribe = False
+        self._silent_since = 0.0
+
+    def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
+        """Return the next deliveries. Subscribe first if there is no subscription."""
+        self.keep_alive(idle=False)
+        if self._must_resubscribe:
+            self._unsubscribe()
+        subscription = self._subscription or self._subscribe()
+        was_receiving = subscription.was_receiving
+        taken = [] if subscription.is_closed else subscription.take(limit, timeout, self._linger)
+        if taken or not was_receiving:
+            self._silent_since = monotonic()
+        if (ended := subscription.close_reason) is None:
+            return [self._incoming(each) for each in taken]
+        self._unsubscribe()
+        if not subscription.obstacle:
+            raise SourceUnavailable(ended.text)
+        at = " or ".join(map(str, self._options.connection.addresses))
+        error = SourceUnavailable if self._has_received else SourceMisconfigured
+        raise error(_advice(at, subscription.obstacle))
+
+    def _incoming(self, delivery: Delivery) -> Incoming:
+        headers, key = delivery.headers, self._ordering_keys.get(delivery.queue)
+        # If the queue was partitioned after this retry began, the remaining delay is dropped.
+        delay = None if key else still_to_wait(headers)
+        return Incoming(
+            handle=delivery,
+            body=delivery.body,
+            headers=headers,
+            queue=delivery.queue,
+            failures=failed_attempts(headers),
+            redelivered=may_be_poison(delivery),
+            ordering_key=key,
+            due_at=datetime.now(UTC) + delay if delay else None,
+        )
+
+    def decode(self, item: Incoming) -> Message | None:
+        """Return the delivery's message, or None for a heartbeat of Debezium."""
+        delivery: Delivery = item.handle
+        if delivery.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
+            return None
+        refuse_too_large(item.body)
+        if delivery.properties.fault:
+            raise MalformedMessage("message:", delivery.properties.fault)
+        key, attempt = first_routing_key(delivery), item.failures + 1
+        message = from_amqp(delivery.properties, item.body, routing_key=key, attempt=attempt)
+        return require_json(message)
+
+    def id_of(self, item: Incoming) -> str:
+        """Return the delivery's ``message_id`` property."""
+        return str(item.handle.properties.message_id or super().id_of(item))
+
+    def ack(self, item: Incoming) -> None:
+        """Acknowledge the delivery. Acks are collected for a few milliseconds."""
+        item.handle.ack()
+
+    def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
+        """Copy the message to a wait queue, and acknowledge the original once the copy is confirmed."""
+        if item.due_at and item.due_at > datetime.now(UTC):
+            delay = still_to_wait(item.headers)  # This is the next step of a long delay.
+        self._republisher.retry(item.handle, delay, failures, may_be_poison=item.redelivered)
+
+    def dead_letter(self, item: Incoming, reason: str) -> None:
+        """Copy the message to the dead-letter queue, and acknowledge the original once that is confirmed."""
+        self._republisher.dead_letter(item.handle, reason)
+
+    def is_lost(self, item: Incoming) -> bool:
+        """Return whether the item's subscription has ended, or is about to be replaced."""
+        subscription: Subscription = item.handle.subscription
+        is_replaced = self._must_resubscribe or subscription is not self._subscription
+        return is_replaced or subscription.is_closed
+
+    def is_connected(self) -> bool:
+        """Return whether RabbitMQ has accepted the subscription."""
+        return self._subscription is not None and self._subscription.was_receiving
+
+    def is_drained(self) -> bool:
+        """Return whether the subscription has been silent for a second."""
+        return self.is_connected() and monotonic() - self._silent_since >= _DRAINED_AFTER
+
+    def flush(self) -> None:
+        """Send the collected acks now.
+
+        If the ack of a retried delivery were lost, both the original and its copy would be
+        delivered.
+        """
+        if self._subscription:
+            self._subscription.flush()
+
+    def record_duration(self, seconds: float, messages: int) -> None:
+        """Record the handling time, which determines the prefetch limit."""
+        self._prefetch.record_duration(seconds, messages)
+        self._silent_since = (
+            monotonic()
+        )  # Nothing is delivered while the prefetch limit is reached.
+
+    def keep_alive(self, *, idle: bool) -> None:
+        """Give up the prefetched messages if they would exceed RabbitMQ's ``consumer_timeout``.
+
+        The decision is final until the next ``fetch()`` subscribes again. Otherwise later
+        deliveries would overtake those that the worker has already skipped.
+        """
+        subscription = self._subscription
+        if subscription and not idle and self._prefetch.needs_resize(subscription.unacked):
+            self._must_resubscribe = True
+
+    def close(self) -> None:
+        """Send the collected acks and disconnect. RabbitMQ redelivers the unsettled messages."""
+        self._unsubscribe()
+        self._republisher.close()
+
+    def _subscribe(self) -> Subscription:
+        self._choose_prefetch()
+        queues = self.queues.values()
+        needed = {queue.dead_letter_queue for queue in queues}
+        needed |= {name for queue in queues for _, name in queue.wait_queues}
+        self._subscription = Subscription(
+            self._options.connection,
+            self._options.consumed,
+            prefetch=self._prefetch.size,
+            needed_exchanges=(self._options.topology.dead_letter_exchange,),
+            needed_queues=sorted(needed),
+        )
+        return self._subscription
+
+    def _unsubscribe(self) -> None:
+        if self._subscription:
+            self._has_received |= self._subscription.was_receiving
+            self._subscription.close()
+        self._subscription, self._must_resubscribe = None, False
+
+    def _choose_prefetch(self) -> None:
+        before, self._prefetch.size = self._prefetch.size, self._prefetch.fitting
+        if self._prefetch.size < before and not self._has_reduced:
+            self._has_reduced = True
+            logger.warning(
+                "Handling a message takes %.2f s, and RabbitMQ waits only %g s for an ack."
+                " Reducing the prefetch limit per queue from %d to %d, so that prefetched"
+                " messages do not time out.",
+                self._prefetch.seconds,
+                self._timeout,
+                before,
+                self._prefetch.size,
+                extra={"event": "prefetch_reduced", "prefetch": self._prefetch.size},
+            )
+
+
+def may_be_poison(delivery: Delivery) -> bool:
+    """Return whether the delivery's history suggests that it crashed a consumer process."""
+    headers = delivery.headers
+    if has_poison_mark(headers):
+        return True
+    # From RabbitMQ 4.3, x-delivery-count excludes redeliveries caused by consumer_timeout.
+    returned = headers.get("x-acquired-count", headers.get("x-delivery-count"))
+    if isinstance(returned, int):
+        return returned >= _POISON_REDELIVERIES
+    return delivery.redelivered  # classic queues do not count deliveries
+
+
+def _advice(at: str, obstacle: CloseReason) -> str:
+    if obstacle.code == ACCESS_REFUSED:
+        return (
+            f"RabbitMQ at {at} does not let outbox_consume read its queue: {obstacle.text}. Give"
+            " this user the permission to read the queue."
+        )
+    return (
+        f"RabbitMQ at {at} says: {obstacle.text}. Define the queue in OUTBOX['TOPOLOGY'] and run"
+        " manage.py outbox_topology, which also creates the queues and exchanges for retries and"
+        " dead letters."
+    )
