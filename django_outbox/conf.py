@@ -470,10 +470,30 @@ def _routes(reader: SettingsReader, default: Routes) -> Routes:
         on_dead = entry.read("on_dead", _one_of(tuple(OnDead)), OnDead.PASS)
         published_by = entry.read("published_by", _one_of(_PUBLISHED_BY), "relay")
         kind = Kind.DEBEZIUM if published_by == "debezium" else Kind.EVENT
-        publisher = entry.read("publisher", text, "default")
-        routes.append(Route(pattern, publisher, ordering, on_dead, kind))
+        publisher, *others = entry.read("publisher", _aliases, ["default"])
+        if others and kind is Kind.DEBEZIUM:
+            entry.add(
+                f"{entry.where} names several publishers and has 'published_by': 'debezium'.",
+                "Debezium's messages pass no relay, so they reach only one broker. Name one"
+                " publisher, or set 'published_by' to 'relay'.",
+            )
+        routes.append(Route(pattern, publisher, ordering, on_dead, kind, tuple(others)))
         entry.find_unknown()
     return Routes(tuple(routes))
+
+
+def _aliases(value: Any) -> list[str]:
+    aliases = list(value) if isinstance(value, list | tuple) else [value]
+    if not aliases or not all(isinstance(each, str) and each for each in aliases):
+        raise WrongValue(
+            "must be a non-empty string, or a list of them.",
+            'Name keys of OUTBOX["PUBLISHERS"], for example "default" or ["broker", "database"].',
+        )
+    if len(set(aliases)) < len(aliases):
+        raise WrongValue("names a publisher twice.")
+    if len(aliases) > 1 and max(map(len, aliases)) > 100:
+        raise WrongValue("has an alias of more than 100 characters, which cannot be stored.")
+    return aliases
 
 
 def _pairs(value: Any) -> Sequence[tuple[str, Mapping[str, Any]]] | None:
@@ -597,10 +617,10 @@ def pattern_list(value: Any, wanted: str = 'patterns: ["reports.*"]') -> tuple[s
 
 def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None:
     for route in parsed.routes.routes:
-        if route.publisher not in parsed.publishers:
+        for alias in sorted(set(route.publishers) - parsed.publishers.keys()):
             reader.add(
                 f"OUTBOX['ROUTES'] sends {route.pattern!r} to the publisher"
-                f" {route.publisher!r}, which is not in OUTBOX['PUBLISHERS'].",
+                f" {alias!r}, which is not in OUTBOX['PUBLISHERS'].",
                 f"Known publishers: {', '.join(sorted(parsed.publishers))}.",
             )
     captured = {route.publisher for route in parsed.routes.of_kind(Kind.DEBEZIUM).routes}

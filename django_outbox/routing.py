@@ -1,4 +1,4 @@
-"""Routes, which assign each topic to a publisher and define how strictly its order is kept."""
+"""Routes, which assign each topic to its publishers and define how strictly its order is kept."""
 
 from __future__ import annotations
 
@@ -208,7 +208,7 @@ class Kind(StrEnum):
 EVENT_KINDS = (Kind.EVENT, Kind.DEBEZIUM)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Route:
     """One entry of ``OUTBOX["ROUTES"]``. A topic uses the first route whose pattern matches it."""
 
@@ -218,6 +218,21 @@ class Route:
     on_dead: OnDead = OnDead.PASS
     kind: Kind = Kind.EVENT
     """The kind of the rows whose topic matches this route."""
+    other_publishers: tuple[str, ...] = ()
+    """If the route names several publishers, those after ``publisher``."""
+
+    @property
+    def publishers(self) -> tuple[str, ...]:
+        """Return the aliases of all publishers of this route."""
+        return (self.publisher, *self.other_publishers)
+
+    @cached_property
+    def target(self) -> str:
+        """Return the name under which the relay publishes the route's messages.
+
+        This is the publisher's alias, or for several publishers a name such as ``broker + database``.
+        """
+        return " + ".join(self.publishers)
 
 
 @dataclass(frozen=True)
@@ -250,6 +265,11 @@ class Routes:
         """Return whether any route needs a relay. None does if Debezium publishes every topic."""
         return any(route.kind is not Kind.DEBEZIUM for route in self.routes)
 
+    @property
+    def publishers(self) -> tuple[str, ...]:
+        """Return the alias of every publisher that a route names."""
+        return tuple(dict.fromkeys(alias for route in self.routes for alias in route.publishers))
+
     def of_kind(self, *kinds: Kind) -> Routes:
         """Return only the routes that have one of these kinds."""
         return Routes(tuple(route for route in self.routes if route.kind in kinds))
@@ -264,16 +284,27 @@ class Routes:
 
     def topics_of(self, publishers: Sequence[str]) -> TopicSelection:
         """Return the topics that are routed to one of these publishers."""
-        return self._select([route.publisher in publishers for route in self.routes])
+        wanted = set(publishers)
+        return self._select([not wanted.isdisjoint(route.publishers) for route in self.routes])
+
+    def topics_of_targets(self, targets: Collection[str]) -> TopicSelection:
+        """Return the topics whose ``Route.target`` is one of these."""
+        return self._select([route.target in targets for route in self.routes])
 
     def publishers_of(self, topics: TopicSelection) -> set[str]:
         """Return the aliases of the publishers to which the selected topics can be routed."""
+        return set(self.matching(topics).publishers)
+
+    def matching(self, topics: TopicSelection) -> Routes:
+        """Return only the routes whose pattern can match one of the selected topics."""
         patterns = ["#"] if topics.default else [each for each, chosen in topics.rules if chosen]
-        return {
-            route.publisher
-            for route in self.routes
-            if any(overlap(route.pattern, each) for each in patterns)
-        }
+        return Routes(
+            tuple(
+                route
+                for route in self.routes
+                if any(overlap(route.pattern, each) for each in patterns)
+            )
+        )
 
     def _select(self, chosen: Sequence[bool]) -> TopicSelection:
         if not any(chosen):

@@ -104,14 +104,17 @@ def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
         )
 
 
-def send_message_dead(dead: Sequence[tuple[Claimed, Dead]]) -> None:
+def send_message_dead(
+    dead: Sequence[tuple[Claimed, Dead]], commands: str = "outbox_requeue or outbox_discard"
+) -> None:
     """Log that these messages were marked as dead, and send ``message_dead`` for each one."""
     for messages, reason, fields in _by_topic_and_reason(dead):
         logger.error(
-            "Marked %s as dead: %s (%s). Fix the cause, then run outbox_requeue or outbox_discard.",
+            "Marked %s as dead: %s (%s). Fix the cause, then run %s.",
             messages_in_words(len(messages)),
             reason,
             _named(messages),
+            commands,
             extra={"event": "message_dead", **fields},
         )
     for claimed, settlement in dead:

@@ -86,7 +86,7 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that no publisher can take longer than half of ``OUTBOX["LEASE"]`` to publish."""
     settings = outbox_settings()
     made: dict[str, Publisher] = {}
-    for alias in {route.publisher for route in settings.routes.routes}:
+    for alias in settings.routes.publishers:
         # A custom publisher may raise anything; check_publishers reports why it cannot be made.
         with suppress(Exception):
             made[alias] = make_publisher(alias)
@@ -414,9 +414,8 @@ _NOT_SHARED = (
 def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that no route uses the console or in-memory publisher, which deliver nothing."""
     settings = outbox_settings()
-    routed = {route.publisher for route in settings.routes.routes}
     for alias, config in settings.publishers.items():
-        if alias in routed and config.backend in _FORGETFUL:
+        if alias in settings.routes.publishers and config.backend in _FORGETFUL:
             yield forgetful_publisher(alias, config.backend)
 
 

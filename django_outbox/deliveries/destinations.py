@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from django.db import connections, router
+from django.utils.module_loading import import_string
 
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -21,6 +23,22 @@ def database_publishers() -> list[str]:
     """Return the aliases in ``OUTBOX["PUBLISHERS"]`` whose backend is the database publisher."""
     publishers = outbox_settings().publishers
     return [alias for alias, config in publishers.items() if config.backend == DATABASE_PUBLISHER]
+
+
+def delivering_publishers(settings: OutboxSettings) -> list[str]:
+    """Return the aliases of the publishers that create deliveries, such as the database publisher."""
+    aliases = []
+    for alias, config in settings.publishers.items():
+        with suppress(ImportError):  # The system checks report it.
+            if getattr(import_string(config.backend), "creates_deliveries", False):
+                aliases.append(alias)
+    return aliases
+
+
+def uses_deliveries(settings: OutboxSettings) -> bool:
+    """Return whether a publisher creates deliveries, or a route names several publishers."""
+    has_several = any(route.other_publishers for route in settings.routes.routes)
+    return has_several or bool(delivering_publishers(settings))
 
 
 def routed_consumers() -> list[Consumer]:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from hashlib import blake2b
 from typing import Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
+from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.store import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
@@ -19,13 +22,30 @@ _TASKS: Final = f"{DJANGO_TASKS}."
 #: The size of the column ``Delivery.queue``.
 _QUEUE_LENGTH: Final = 100
 
+_relayed: ContextVar[str | None] = ContextVar("django_outbox_relayed", default=None)
+
+
+@contextmanager
+def relaying(alias: str) -> Iterator[None]:
+    """Make ``fan_out_alias`` return this alias inside the block. A relay enters it while it runs."""
+    token = _relayed.set(alias)
+    try:
+        yield
+    finally:
+        _relayed.reset(token)
+
+
+def fan_out_alias() -> str:
+    """Return the database from which the running relay reads. Deliveries belong beside their messages."""
+    return _relayed.get() or outbox_alias()
+
 
 def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None) -> None:
     """Create the missing deliveries, in one transaction, and wake the workers.
 
     ``pairs``: each message as it was read from the outbox, with the ids of its destinations. Messages of one
     aggregate are delivered in the order given here.
-    ``using``: the database alias, by default the outbox's.
+    ``using``: the database alias, by default that of ``fan_out_alias``.
     """
     routes = outbox_settings().routes
     rows: list[NewDelivery] = []
@@ -42,7 +62,7 @@ def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None
         )
         rows += [NewDelivery(each, *columns) for each in destination_ids]
     if rows:
-        store_for(using).insert(rows)
+        store_for(using or fan_out_alias()).insert(rows)
 
 
 def ordering_key(aggregate_type: str, aggregate_id: str) -> int:

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from django.db import Error as DatabaseError
 
 from django_outbox.databases.errors import is_unmigrated
-from django_outbox.deliveries.fan_out import fan_out
+from django_outbox.deliveries.fan_out import fan_out, fan_out_alias
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
@@ -44,7 +44,7 @@ class DatabasePublisher(InProcessPublisher):
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
         """Create the deliveries of all messages in one transaction, in the order of the messages."""
         try:
-            stored = store_for().destinations(DestinationKind.CONSUMER)
+            stored = store_for(fan_out_alias()).destinations(DestinationKind.CONSUMER)
             by_topic = {
                 topic: [
                     destination_id
@@ -55,8 +55,7 @@ class DatabasePublisher(InProcessPublisher):
             }
             fan_out((message, by_topic[message.topic]) for message in messages)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
-            reason = _reason(error)
-            return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]
+            return fan_out_failed(error, messages)
         return [self._receipt(message, bool(by_topic[message.topic])) for message in messages]
 
     @classmethod
@@ -75,6 +74,12 @@ class DatabasePublisher(InProcessPublisher):
             f" or set OUTBOX['PUBLISHERS'][{self.alias!r}][{_OPTION!r}] to 'confirm'"
         )
         return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
+
+
+def fan_out_failed(error: Exception, messages: Sequence[Message]) -> list[Receipt]:
+    """Return the receipts for messages whose deliveries could not be written. No attempt is counted."""
+    reason = _reason(error)
+    return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]
 
 
 def _reason(error: Exception) -> str:

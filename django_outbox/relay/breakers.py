@@ -74,7 +74,7 @@ class Breakers:
         ready = self._breakers.keys() - self.outages.keys() - set(full)
         if len(ready) == len(self._breakers):
             return EVERY_TOPIC
-        return self._routes.topics_of(sorted(ready))
+        return self._routes.topics_of_targets(ready)
 
     def record(self, alias: str, receipts: Collection[Receipt], began: float) -> None:
         """Open the publisher's circuit breaker if a receipt reports that the broker is down.

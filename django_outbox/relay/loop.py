@@ -11,11 +11,10 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Set
 from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
-from functools import partial
 from math import inf
 from operator import attrgetter
 from time import monotonic, sleep
@@ -27,12 +26,17 @@ from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
 from django_outbox.databases import Database, database_for, outbox_alias, serving
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
+from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.deliveries.fan_out import relaying
 from django_outbox.log_repeats import counting_repeats
+from django_outbox.models import Delivery
 from django_outbox.policies import UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
+from django_outbox.publishers.several import SeveralPublishers
 from django_outbox.relay.breakers import Breakers
+from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.health import Condition, Heartbeat, Watcher
 from django_outbox.relay.policy import (
     BatchSize,
@@ -104,15 +108,21 @@ class Relay:
         self.database = database or database_for(outbox_alias())
         self.totals = Totals()
         routes = self.settings.routes
-        self._publishers = {
-            route.publisher: publisher_for(route.publisher) for route in routes.routes
-        }
+        self._publishers = {alias: publisher_for(alias) for alias in routes.publishers}
         if problems := lease_problems(self.settings, self._publishers):
             raise settings_error(problems)
+        for route in routes.routes:
+            if route.other_publishers:
+                members = {alias: self._publishers[alias] for alias in route.publishers}
+                self._publishers[route.target] = SeveralPublishers(route.target, members)
         self._name = f"{socket.gethostname()}:{os.getpid()} {label}".rstrip()
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)
+        self._forwarder = Forwarder(
+            self.database, self.settings, self._publishers, self._limits, self._name
+        )
+        self._expects_deliveries = uses_deliveries(self.settings)
         self._heartbeat = Heartbeat(self.database, self._name, topics)
         self._watcher = watcher
         self._may_find_more = True
@@ -136,7 +146,7 @@ class Relay:
         return bool(self._breakers.outages)
 
     def run_once(self) -> Totals:
-        """Claim, publish and settle one batch.
+        """Claim, publish and settle one batch, and forward one batch to each of a route's publishers.
 
         :returns: The number of messages for each outcome.
         """
@@ -144,6 +154,7 @@ class Relay:
         with self._batches_in_flight(None):
             self._breakers.probe(wait=True)
             self._claim()
+            self._forward()
         return self.totals.since(before)
 
     @counting_repeats()
@@ -227,6 +238,7 @@ class Relay:
         # Settle only one batch between two claims. Receipts of several batches often arrive
         # together, and the broker would be idle while all of them are settled.
         has_claimed = self._is_claim_worthwhile() and self._claim()
+        has_claimed |= self._forward()
         has_worked = has_claimed or len(self._in_flight) > 0
         if has_worked:
             has_settled = self._settle_next(0 if has_claimed else _RECEIPTS_WAIT)
@@ -310,8 +322,22 @@ class Relay:
         self._may_find_more = is_full or 2 * size >= limits.bytes
         return True
 
-    def _publish(self, batch: Batch, *, is_full: bool = False) -> None:
-        self._in_flight.send(batch)
+    def _forward(self) -> bool:
+        """Publish a batch of deliveries through each publisher that can take one.
+
+        Return whether there was any. Only routes with several publishers create such deliveries.
+        """
+        has_claimed = False
+        unavailable = {*self._breakers.outages, *self._in_flight.full_publishers}
+        for alias, batch in self._forwarder.claim(unavailable):
+            has_claimed = True
+            self._publish(batch, publisher=alias)
+        return has_claimed
+
+    def _publish(
+        self, batch: Batch, *, is_full: bool = False, publisher: str | None = None
+    ) -> None:
+        self._in_flight.send(batch, publisher)
         if is_full:
             self._batch_size.grow(self._in_flight.publishers)
         while self._in_flight.must_settle_first and self._settle_next(_RECEIPTS_WAIT):
@@ -387,19 +413,26 @@ class Relay:
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
         self._may_find_more = True
+        self._forwarder.look_again()
         self._in_flight: InFlightBatches = InFlightBatches(
             self.settings,
             self._publishers,
             stop,
-            partial(prolong_lease, self.database),
+            self._prolong,
             self._beat_in_background,
         )
-        with serving(self.database.alias), closing(self._in_flight):
+        alias = self.database.alias
+        with serving(alias), relaying(alias), closing(self._in_flight):
             yield
             while self._in_flight and monotonic() < self._stop_deadline:
                 self._settle_next(_RECEIPTS_WAIT)
             for each in self._in_flight.abandon():
                 self._settle(each)
+
+    def _prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
+        if self._forwarder.holds(batch):
+            return self._forwarder.prolong(batch, waiting)
+        return prolong_lease(self.database, batch, waiting)
 
     def _settle_next(self, wait: float) -> bool:
         """Wait up to ``wait`` seconds for a publisher to finish a batch, and settle that batch.
@@ -412,26 +445,47 @@ class Relay:
         return finished is not None
 
     def _settle(self, part: InFlightBatch) -> None:
+        receipts, began = part.receipts.values(), part.batch.started
         if part.publisher is not None:
-            receipts, began = part.receipts.values(), part.batch.started
             self._breakers.record(part.publisher, receipts, began)
-            self._batch_size.record(part.publisher, receipts, began, monotonic())
         claimed = part.batch.claimed
         decided = settlements(claimed, part.receipts, self.settings.retry, self._unroutable_policy)
-        is_needed = creates_deliveries(self._publishers.get(part.publisher or ""))
-        settled = settle(
-            self.database,
-            part.batch,
-            decided,
-            delete_published=self.settings.retention.published == timedelta(0) and not is_needed,
-            pause=self._pause,
-        )
-        self._cursor.rewind(claimed, decided, monotonic())
+        if self._forwarder.holds(part.batch):
+            settled = self._forwarder.settle(part, decided, self._pause)
+        else:
+            if part.publisher is not None:
+                self._batch_size.record(part.publisher, receipts, began, monotonic())
+            settled = settle(
+                self.database,
+                part.batch,
+                decided,
+                delete_published=self._deletes_published(part),
+                pause=self._pause,
+            )
+            self._cursor.rewind(claimed, decided, monotonic())
+            self._unroutable.record(claimed, decided)
+        self._forwarder.look_again()
         self.totals.add(settled)
         self.totals.add(Totals(claimed=part.released, released=part.released))
-        self._unroutable.record(claimed, decided)
         if self._postponed is not None:
             self._postponed.record(part.receipts)
+
+    def _deletes_published(self, part: InFlightBatch) -> bool:
+        """Return whether to delete these messages once they are published, instead of leaving that to pruning."""
+        if self.settings.retention.published != timedelta(0):
+            return False
+        if creates_deliveries(self._publishers.get(part.publisher or "")):
+            return False
+        if not self._expects_deliveries:
+            return True
+        # A message that is published again may have deliveries from the time of an earlier route.
+        ids = [each.message.id for each in part.batch.claimed]
+        try:
+            return (
+                not Delivery.objects.using(self.database.alias).filter(message_id__in=ids).exists()
+            )
+        except DatabaseError:
+            return False
 
     def _sleep(self, stop: Stop, wakeup: Wakeup) -> None:
         """Sleep until a message may be due, or until the next broker probe or heartbeat."""
@@ -439,6 +493,7 @@ class Relay:
         at_most = min(
             self._breakers.seconds_to_probe(), max(self._heartbeat.seconds_to_next, _RECEIPTS_WAIT)
         )
+        at_most = min(at_most, self._forwarder.seconds_to_look())
         limits = self._limits_now()
         if limits.due_since is not None:
             at_most = min(at_most, max(self._cursor.ends - monotonic(), 0))
@@ -448,6 +503,7 @@ class Relay:
             wakeup.sleep(stop, lambda: self.database.seconds_until_due(limits), at_most)
             self.database.refresh_connection()
         self._may_find_more = True
+        self._forwarder.look_again()
 
     def _wait_for_database(self, error: DatabaseError) -> None:
         self._database_failures += 1

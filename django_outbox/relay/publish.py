@@ -113,8 +113,10 @@ class InFlightBatches:
         """Return the publishers that have the maximum number of batches in flight."""
         return {alias for alias, count in self.publishers.items() if count >= DEPTH}
 
-    def send(self, batch: Batch) -> None:
+    def send(self, batch: Batch, publisher: str | None = None) -> None:
         """Split the batch by publisher, and hand each part to a worker thread.
+
+        If ``publisher`` is given, it gets the whole batch, whatever the routes say.
 
         A part is kept for ``publish_inline()`` instead if it has no route or its publisher does not
         support concurrent publishing.
@@ -122,7 +124,7 @@ class InFlightBatches:
         parts: dict[str | None, list[Claimed]] = {}
         for each in batch.claimed:
             route = self._routes.route_for(each.message.topic)
-            parts.setdefault(route.publisher if route else None, []).append(each)
+            parts.setdefault(publisher or (route.target if route else None), []).append(each)
         for alias, claimed in parts.items():
             part = InFlightBatch(alias, replace(batch, claimed=tuple(claimed)))
             self._in_flight.append(part)
@@ -157,7 +159,11 @@ class InFlightBatches:
     @property
     def must_settle_first(self) -> bool:
         """Return whether ``publish_inline()`` would delay the settling of other batches in flight."""
-        return 0 < len(self._inline) < len(self._in_flight)
+        # Creating deliveries is quick, and must not wait for a broker that hangs.
+        is_quick = all(
+            creates_deliveries(self._publishers.get(each.publisher or "")) for each in self._inline
+        )
+        return not is_quick and len(self._inline) < len(self._in_flight)
 
     def publish_inline(self) -> None:
         """Publish, in this thread, the parts that cannot go to a worker thread."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 
 from django.db import Error as DatabaseError
@@ -53,6 +54,8 @@ class Totals:
     expired: int = 0
     released: int = 0
     lost: int = 0
+    forwarded: int = 0
+    """How many times one of a route's several publishers has confirmed a message."""
 
     def add(self, other: Totals) -> None:
         """Add the counts of ``other`` to these counts."""
@@ -91,25 +94,37 @@ def settle(
     If the database is down, ``pause`` is called to sleep between attempts. It returns False to stop
     retrying.
     """
-    lost = _write(database, batch, settlements, delete_published, pause)
+    write = partial(database.settle, batch.token, settlements, delete_published=delete_published)
+    return report(batch, settlements, write_patiently(database, batch, write, pause))
+
+
+def report(
+    batch: Batch,
+    settlements: Mapping[int, Settlement],
+    lost: Set[int],
+    *,
+    is_forwarded: bool = False,
+) -> Totals:
+    """Send the signals for settled rows, and return the counts. ``lost`` are the rows that were not written.
+
+    ``is_forwarded`` says that the rows are deliveries, whose messages were already reported as published.
+    """
     applied = [
         (each, settlements[each.row_id]) for each in batch.claimed if each.row_id not in lost
     ]
-    _report(applied, [each for each in batch.claimed if each.row_id in lost])
-    return _count(applied, len(lost))
+    _signal(applied, [each for each in batch.claimed if each.row_id in lost], is_forwarded)
+    totals = _count(applied, len(lost))
+    return replace(totals, published=0, forwarded=totals.published) if is_forwarded else totals
 
 
-def _write(
-    database: Database,
-    batch: Batch,
-    settlements: Mapping[int, Settlement],
-    delete_published: bool,
-    pause: Callable[[float], bool],
+def write_patiently(
+    database: Database, batch: Batch, write: Callable[[], set[int]], pause: Callable[[float], bool]
 ) -> set[int]:
+    """Call ``write`` until the database answers, and return the ids of the rows whose lease was lost."""
     attempt = 0
     while True:
         try:
-            return database.settle(batch.token, settlements, delete_published=delete_published)
+            return write()
         except DatabaseError as error:
             if not is_transient(error):
                 raise
@@ -127,11 +142,11 @@ def _write(
         ):
             logger.error(
                 "%d messages could not be settled (%s). They will be published again.",
-                len(settlements),
+                len(batch),
                 reason,
-                extra={"event": "settle_failed", "count": len(settlements)},
+                extra={"event": "settle_failed", "count": len(batch)},
             )
-            return set(settlements)
+            return {each.row_id for each in batch.claimed}
 
 
 def _count(applied: list[tuple[Claimed, Settlement]], lost: int) -> Totals:
@@ -147,15 +162,19 @@ def _count(applied: list[tuple[Claimed, Settlement]], lost: int) -> Totals:
     )
 
 
-def _report(applied: list[tuple[Claimed, Settlement]], lost: list[Claimed]) -> None:
+def _signal(
+    applied: list[tuple[Claimed, Settlement]], lost: list[Claimed], is_forwarded: bool
+) -> None:
     published = [each.message for each, settlement in applied if isinstance(settlement, Published)]
-    if published:
+    if published and not is_forwarded:
         signals.send_message_published(published)
     failed = [(each, settlement) for each, settlement in applied if isinstance(settlement, Retry)]
     if failed:
         signals.send_message_failed(failed)
     dead = [(each, settlement) for each, settlement in applied if isinstance(settlement, Dead)]
-    if dead:
+    if dead and is_forwarded:
+        signals.send_message_dead(dead, "outbox_dead_letters")
+    elif dead:
         signals.send_message_dead(dead)
     if lost:
         signals.send_lease_lost([each.message for each in lost])

@@ -142,8 +142,7 @@ def _watchers(options: Mapping[str, Any], settings: OutboxSettings) -> Iterator[
         if path := options["liveness_file"]:
             watchers.append(files.enter_context(closing(LivenessFile(path))))
         if path := options["readiness_file"]:
-            routed = {route.publisher for route in settings.routes.routes}
-            publishers = {alias: publisher_for(alias) for alias in routed}
+            publishers = {alias: publisher_for(alias) for alias in settings.routes.publishers}
             watchers.append(files.enter_context(closing(ReadinessFile(path, publishers))))
         longest_turn = max(settings.lease, settings.breaker_cap)
         if manager := ServiceManager.from_environment(os.environ, longest_turn):

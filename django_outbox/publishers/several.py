@@ -1,0 +1,76 @@
+"""Publish the messages of a route that names several publishers, by creating deliveries."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import ClassVar
+
+from django.db import Error as DatabaseError
+
+from django_outbox.deliveries.destinations import store_destinations
+from django_outbox.deliveries.fan_out import fan_out, fan_out_alias
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages import Message
+from django_outbox.models import DestinationKind
+from django_outbox.publishers.base import (
+    InProcessPublisher,
+    Outcome,
+    Publisher,
+    Receipt,
+    creates_deliveries,
+)
+from django_outbox.publishers.database import fan_out_failed
+
+
+class SeveralPublishers(InProcessPublisher):
+    """Confirms a message once every publisher of its route has its deliveries. It contacts no broker.
+
+    A publisher that creates deliveries itself is called directly. Each other publisher gets one delivery, which
+    a relay forwards to it later. Repeating a call creates no second delivery.
+    """
+
+    creates_deliveries: ClassVar[bool] = True
+
+    def __init__(self, alias: str, options: Mapping[str, Publisher]) -> None:
+        """Combine the publishers in ``options``, which are given by alias."""
+        super().__init__(alias, options)
+        self._direct = [each for each in options.values() if creates_deliveries(each)]
+        self._forwarded = [name for name, each in options.items() if not creates_deliveries(each)]
+
+    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
+        """Create the deliveries of the messages, and return one receipt for each message."""
+        answers = [self._create_forwarded(messages)] if self._forwarded else []
+        answers += [publisher.publish(messages) for publisher in self._direct]
+        by_id = [{receipt.message_id: receipt for receipt in each} for each in answers]
+        receipts = []
+        for message in messages:
+            missing = Receipt(message.id, Outcome.FAILED, "a publisher gave no receipt")
+            receipts.append(combined([each.get(message.id, missing) for each in by_id]))
+        return receipts
+
+    def _create_forwarded(self, messages: Sequence[Message]) -> list[Receipt]:
+        wanted: dict[str, tuple[str, ...]] = dict.fromkeys(self._forwarded, ())
+        try:
+            alias = store_for(fan_out_alias()).database.alias
+            stored = store_destinations(DestinationKind.PUBLISHER, wanted, using=alias)
+            ids = [each.id for each in stored]
+            fan_out(((message, ids) for message in messages), using=alias)
+        except (DatabaseError, ImproperlyConfiguredOutbox) as error:
+            return fan_out_failed(error, messages)
+        return [Receipt(message.id, Outcome.CONFIRMED) for message in messages]
+
+
+def combined(receipts: Sequence[Receipt]) -> Receipt:
+    """Return the receipt for a message, given the receipts of all publishers of its route.
+
+    The message is unroutable only if every publisher says so. Otherwise it is confirmed if all publishers that
+    want it have confirmed it.
+    """
+    wanted = [each for each in receipts if not each.is_unroutable]
+    if not wanted:
+        return replace(receipts[0], reason="; ".join(each.reason for each in receipts))
+    failed = [each for each in wanted if each.outcome is not Outcome.CONFIRMED]
+    outages = [each for each in failed if each.outcome is Outcome.BROKER_DOWN]
+    return (outages or failed or wanted)[0]

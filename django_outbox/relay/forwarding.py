@@ -1,0 +1,303 @@
+"""Forward deliveries to publishers, for routes that name several of them.
+
+Such a route gives each broker its own delivery of a message. This module presents those deliveries to the relay
+as ordinary batches, so that they get the same threads, circuit breakers and retry decisions as outbox rows.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from math import inf
+from time import monotonic
+from uuid import UUID
+
+from django.db import Error as DatabaseError
+
+from django_outbox.batches import (
+    Batch,
+    Claimed,
+    Dead,
+    Expired,
+    Limits,
+    Published,
+    Retry,
+    Settlement,
+)
+from django_outbox.conf import OutboxSettings
+from django_outbox.databases import Database
+from django_outbox.databases.claims import Lease
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.connecting import temporary_connection
+from django_outbox.databases.errors import is_unmigrated
+from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import (
+    Delivery,
+    DeliveryQuerySet,
+    DeliveryStatus,
+    Destination,
+    DestinationKind,
+)
+from django_outbox.publishers.base import Publisher, creates_deliveries
+from django_outbox.relay.policy import BatchSize
+from django_outbox.relay.publish import InFlightBatch
+from django_outbox.relay.settle import Totals, report, write_patiently
+from django_outbox.routing import DJANGO_TASKS, fitting_topic
+
+_MESSAGE_GONE = "the message is no longer in the outbox"
+
+
+class Forwarder:
+    """Claims and settles the deliveries whose destination is a publisher."""
+
+    def __init__(
+        self,
+        database: Database,
+        settings: OutboxSettings,
+        publishers: Mapping[str, Publisher],
+        limits: Limits,
+        leased_by: str,
+    ) -> None:
+        self._database, self._limits, self._leased_by = database, limits, leased_by
+        self._routes = settings.routes.matching(limits.topics)
+        self._publishers = publishers
+        self._poll = settings.poll_interval[0].total_seconds()
+        self._batch_size = BatchSize(limits.rows, limits.lease.total_seconds())
+        self._aliases: set[str] | None = None
+        self._held: dict[UUID, dict[int, ClaimedDelivery]] = {}
+        """The deliveries of each batch in flight, by lease token and id."""
+        self._publisher_of: dict[UUID, str] = {}
+        self._alone = Counter[str]()
+        """How many of each publisher's next claims take a single delivery."""
+        self._looks_at = 0.0
+        self._due_at = inf
+
+    def look_again(self) -> None:
+        """Make the next ``claim`` ask the database, because deliveries may have become due."""
+        self._looks_at = 0.0
+
+    def seconds_to_look(self) -> float:
+        """Return how long an idle relay may sleep before a delivery becomes due."""
+        return max(self._due_at - monotonic(), self._poll)
+
+    def holds(self, batch: Batch) -> bool:
+        """Return whether the batch consists of deliveries, as opposed to outbox rows."""
+        return batch.token in self._held
+
+    def claim(self, unavailable: Collection[str]) -> Iterator[tuple[str, Batch]]:
+        """Yield at most one batch for each publisher that is not ``unavailable``, with its alias.
+
+        The caller must send each batch before it asks for the next.
+        """
+        if self._aliases is None:
+            self._aliases = self._find_aliases()
+        if not self._aliases or monotonic() < self._looks_at:
+            return
+        self._looks_at = monotonic() + self._poll
+        lanes = self._lanes(self._aliases - set(unavailable))
+        self._due_at = monotonic() + min((lane.due_in for lane in lanes), default=inf)
+        served = set[str]()
+        for lane in lanes:
+            if lane.due_in <= 0 and lane.name not in served and (batch := self._claim_lane(lane)):
+                served.add(lane.name)
+                self.look_again()
+                yield lane.name, batch
+
+    def _find_aliases(self) -> set[str]:
+        """Return the publishers that may have deliveries.
+
+        These include a publisher that is now alone on its route, if it had deliveries under earlier settings.
+        """
+        if self._database.vendor == "mongodb":
+            return set()
+        routed = {
+            alias
+            for alias in self._routes.publishers
+            if not creates_deliveries(self._publishers[alias])
+        }
+        stored = Destination.objects.using(self._database.alias).filter(
+            kind=DestinationKind.PUBLISHER
+        )
+        try:
+            names = set(stored.values_list("name", flat=True))
+        except DatabaseError as error:
+            if not is_unmigrated(error):
+                raise
+            return set()
+        for route in self._routes.routes:
+            if route.other_publishers:
+                names.update(route.publishers)
+        return names & routed
+
+    @property
+    def _store(self) -> DeliveryStore:
+        return store_for(self._database.alias)
+
+    def _lanes(self, aliases: Collection[str]) -> list[Lane]:
+        """Return the lanes that this relay serves, the most urgent one first."""
+        if not aliases:
+            return []
+        survey = self._store.survey(DestinationKind.PUBLISHER.value, aliases)
+        if survey.to_unblock:
+            for destination_id in survey.to_unblock:
+                if self._store.unblock(destination_id):
+                    self.look_again()
+            survey = self._store.survey(DestinationKind.PUBLISHER.value, aliases)
+        lanes = filter(self._serves, survey.lanes)
+        return sorted(lanes, key=lambda lane: (lane.niceness, lane.due_in))
+
+    def _serves(self, lane: Lane) -> bool:
+        """Apply the relay's options ``--tasks`` and ``--no-tasks``."""
+        if not lane.queue:
+            return not self._limits.by_priority
+        return fitting_topic(DJANGO_TASKS, lane.queue, "task") in self._limits.topics
+
+    def _claim_lane(self, lane: Lane) -> Batch | None:
+        """Lease due deliveries and record that they are being sent."""
+        store, alias = self._store, lane.name
+        while not (self._alone[alias] and alias in self._publisher_of.values()):
+            began, lease = monotonic(), Lease.new(self._limits.lease, self._leased_by)
+            is_alone = self._alone[alias] > 0
+            rows = 1 if is_alone else self._batch_size.rows(self._publishers.keys() - {alias})
+            claimed = store.claim(lane, rows, self._limits.bytes, lease)
+            if not is_alone and any(each.was_interrupted for each in claimed):
+                # A relay died with these. Sending them one by one shows which, if any, was the cause.
+                store.release(claimed)
+                self._alone[alias] = len(claimed)
+                continue
+            self._alone[alias] -= is_alone
+            claimed += self._successors(lane, claimed, rows, lease)
+            gone = [each for each in claimed if each.message is None]
+            if not gone:
+                return self._start(alias, claimed, began)
+            for each in gone:
+                store.end(each, DeliveryStatus.DEAD, each.failures, _MESSAGE_GONE)
+            store.release(claimed)  # The rest may have to wait for these dead deliveries.
+        return None
+
+    def _successors(
+        self, lane: Lane, claimed: Sequence[ClaimedDelivery], rows: int, lease: Lease
+    ) -> list[ClaimedDelivery]:
+        heads = [each for each in claimed if each.has_successor]
+        room = self._limits.bytes - sum(len(each.message.body) for each in claimed if each.message)
+        if not heads or len(claimed) >= rows or room <= 0:
+            return []
+        return self._store.claim_successors(lane, heads, rows - len(claimed), room, lease)
+
+    def _start(self, alias: str, claimed: list[ClaimedDelivery], began: float) -> Batch | None:
+        store = self._store
+        if claimed and not store.start(claimed):
+            held = store.held(claimed)  # The others were cancelled a moment ago.
+            claimed = [each for each in claimed if each.id in held]
+        if not claimed:
+            return None
+        waited = self._unroutable_for(claimed)
+        rows = tuple(
+            # Claimed.charged expects an extra attempt on an unroutable row.
+            Claimed(
+                each.id,
+                each.failures + 1 + (each.id in waited),
+                len(each.message.body),
+                each.message,
+                waited.get(each.id),
+            )
+            for each in claimed
+            if each.message is not None
+        )
+        self._held[claimed[0].token] = {each.id: each for each in claimed}
+        self._publisher_of[claimed[0].token] = alias
+        return Batch(claimed[0].token, rows, self._limits.lease, began)
+
+    def _unroutable_for(self, claimed: Sequence[ClaimedDelivery]) -> dict[int, timedelta]:
+        again = [each for each in claimed if each.was_attempted]
+        if not again:
+            return {}
+        rows = self._leased(again).exclude(unroutable_since=None)
+        times = rows.values_list("id", "unroutable_since", "last_attempted_at")
+        return {row_id: now - since for row_id, since, now in times if now and since}
+
+    def prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
+        """Renew the batch's lease and release its ``waiting`` deliveries, like ``prolong_lease``."""
+        held, now = self._held[batch.token], monotonic()
+        kept = tuple(each for each in batch.claimed if each.row_id not in waiting)
+        with suppress(DatabaseError), temporary_connection(self._database.alias):
+            self._store.extend(list(held.values()), batch.lease.total_seconds())
+            self._release([held[row_id] for row_id in waiting])
+            return replace(batch, claimed=kept, prolonged=now)
+        return batch
+
+    def settle(
+        self,
+        part: InFlightBatch,
+        decided: Mapping[int, Settlement],
+        pause: Callable[[float], bool],
+    ) -> Totals:
+        """Record the outcome of each delivery in one transaction, and report the failures."""
+        batch = part.batch
+        held, alias = self._held.pop(batch.token), self._publisher_of.pop(batch.token)
+        self._batch_size.record(alias, part.receipts.values(), batch.started, monotonic())
+        named = {
+            row_id: replace(each, reason=f"publisher {alias!r}: {each.reason}")
+            if isinstance(each, Retry | Dead)
+            else each
+            for row_id, each in decided.items()
+        }
+
+        def write() -> set[int]:
+            with self._database.transaction():
+                rows = self._leased(list(held.values())).select_for_update()
+                kept = decided.keys() & set(rows.values_list("id", flat=True))
+                self._write([(held[row_id], decided[row_id]) for row_id in sorted(kept)])
+            return decided.keys() - kept
+
+        lost = write_patiently(self._database, batch, lambda: self._database.retrying(write), pause)
+        return report(batch, named, lost, is_forwarded=True)
+
+    def _write(self, outcomes: Sequence[tuple[ClaimedDelivery, Settlement]]) -> None:
+        store = self._store
+        done, released, unroutable = [], [], []
+        for delivery, settlement in outcomes:
+            match settlement:
+                case Published():
+                    done.append(delivery)
+                case Retry():
+                    is_free = settlement.refund or settlement.holds_place
+                    attempts = delivery.failures + (settlement.is_charged and not is_free)
+                    store.retry(delivery, settlement.delay, attempts, settlement.reason)
+                    if not settlement.is_charged:
+                        unroutable.append(delivery.id)
+                case Dead():
+                    attempts = delivery.failures + (settlement.cause != "abandoned")
+                    store.end(delivery, DeliveryStatus.DEAD, attempts, settlement.reason)
+                case Expired():
+                    store.end(delivery, DeliveryStatus.DISCARDED, delivery.failures, "expired")
+                case _:
+                    released.append(delivery)
+        if done:
+            store.finish(done)
+        if unroutable:
+            first = self._deliveries.filter(id__in=unroutable, unroutable_since=None)
+            first.update(unroutable_since=DatabaseNow())
+        self._release(released)
+
+    def _release(self, deliveries: Sequence[ClaimedDelivery]) -> None:
+        """End the lease of started deliveries without counting an attempt."""
+        by_failures = defaultdict[int, list[ClaimedDelivery]](list)
+        for each in deliveries:
+            by_failures[each.failures].append(each)
+        for failures, some in by_failures.items():
+            self._leased(some).update(
+                attempts=failures, is_running=False, lease_token=None, lease_expires_at=None
+            )
+
+    def _leased(self, deliveries: Sequence[ClaimedDelivery]) -> DeliveryQuerySet:
+        ids = [each.id for each in deliveries]
+        return self._deliveries.filter(id__in=ids, lease_token=deliveries[0].token)
+
+    @property
+    def _deliveries(self) -> DeliveryQuerySet:
+        return Delivery.objects.using(self._database.alias)

@@ -1,0 +1,218 @@
+"""Routes that name several publishers, on every database."""
+
+import threading
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+from django.db import transaction
+
+from django_outbox import enqueue
+from django_outbox.consumers.registry import Consumer
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
+from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.publishers.registry import publisher_for
+from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import Stop
+from tests.conftest import EVERY_DATABASE
+from tests.support.threads import elsewhere
+
+pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+
+HOUR = timedelta(hours=1)
+
+
+class Broker(InProcessPublisher):
+    """Confirms each message, unless ``answers`` has another receipt for its number."""
+
+    supports_concurrent_publish = True
+
+    def __init__(self, alias, options):
+        self.answers, self.confirmed, self.calls = {}, [], 0
+        self.before = lambda numbers: None
+
+    def publish(self, messages):
+        self.calls += 1
+        self.before([each.payload["n"] for each in messages])
+        receipts = []
+        for message in messages:
+            answer = self.answers.get(message.payload["n"], {"outcome": Outcome.CONFIRMED})
+            if answer["outcome"] is Outcome.CONFIRMED:
+                self.confirmed.append(message.payload["n"])
+            receipts.append(Receipt(message.id, reason="refused", **answer))
+        return receipts
+
+
+@pytest.fixture(autouse=True)
+def brokers(database, outbox_settings):
+    broker, local = {"BACKEND": f"{__name__}.Broker"}, {"BACKEND": DATABASE_PUBLISHER}
+    outbox_settings(
+        PUBLISHERS={"a": broker, "b": broker, "database": local, "again": local},
+        ROUTES=[
+            ("local.#", {"publisher": ["database", "again"]}),
+            ("order.blocking", {"publisher": ["a", "b"], "on_dead": "block"}),
+            ("#", {"publisher": ["a", "database", "b"]}),
+        ],
+        MAX_ATTEMPTS=2,
+        BACKOFF_BASE=HOUR,
+        BACKOFF_CAP=HOUR,
+    )
+    store_consumers([Consumer(name="ledger", patterns=("order.#",), handler=print)])
+    return publisher_for("a"), publisher_for("b")
+
+
+def put(*numbers, topic="order.placed", aggregate=None):
+    with transaction.atomic():
+        for number in numbers:
+            enqueue(topic, {"n": number}, aggregate=aggregate and ("order", aggregate))
+
+
+def to(name):
+    return Delivery.objects.filter(destination__name=name).order_by("id")
+
+
+def drain_later():
+    Delivery.objects.update(available_at=DatabaseNow() - HOUR)
+    return Relay().drain()
+
+
+def test_every_publisher_gets_each_message_once_and_in_order(brokers):
+    put(1, 2, 3, aggregate="x")
+    totals = Relay().drain()
+    assert [each.confirmed for each in brokers] == [[1, 2, 3], [1, 2, 3]]
+    assert to("ledger").open().count() == 3
+    assert (totals.published, totals.forwarded, totals.is_clean) == (3, 6, True)
+    # A relay that died before it could mark the messages as published repeats the fan-out.
+    OutboxMessage.objects.update(status="pending", published_at=None)
+    assert Relay().drain().forwarded == 0
+
+
+def test_an_outage_counts_no_attempt_and_leaves_the_others_alone(brokers):
+    a, b = brokers
+    a.answers = {1: {"outcome": Outcome.BROKER_DOWN}}
+    put(1, aggregate="x")
+    relay = Relay()
+    relay.drain()
+    put(2, aggregate="x")
+    relay.drain()
+    assert relay.is_any_broker_down
+    assert (a.confirmed, b.confirmed) == ([], [1, 2])
+    assert [(each.attempts, each.lease_token) for each in to("a")] == [(0, None), (0, None)]
+    a.answers = {}
+    Relay().drain()
+    assert (a.confirmed, b.confirmed) == ([1, 2], [1, 2])
+
+
+def test_a_broker_that_hangs_does_not_delay_the_others(brokers, outbox_settings):
+    outbox_settings(BATCH_SIZE=1)
+    a, b = publisher_for("a"), publisher_for("b")
+    last_arrived = threading.Event()
+    waits = []
+    a.before = lambda numbers: waits.append(last_arrived.wait(30))
+    b.before = lambda numbers: numbers == [5] and last_arrived.set()
+    put(*range(6))
+    Relay().drain()
+    assert all(waits)
+    assert sorted(a.confirmed) == sorted(b.confirmed) == list(range(6))
+
+
+@pytest.mark.parametrize(("topic", "passed"), [("order.placed", [2]), ("order.blocking", [])])
+def test_a_failing_message_blocks_its_aggregate_at_that_publisher_only(brokers, topic, passed):
+    a, b = brokers
+    a.answers = {1: {"outcome": Outcome.FAILED}}
+    put(1, 2, aggregate="x", topic=topic)
+    assert Relay().drain().retried == 1
+    assert (a.confirmed, b.confirmed) == ([], [1, 2])
+    assert drain_later().dead == 1
+    assert (a.confirmed, to("a").dead().get().attempts) == (passed, 2)
+    a.answers = {}
+    changes.requeue(to("a"))
+    Relay().drain()
+    assert (a.confirmed, b.confirmed) == ([2, 1] if passed else [1, 2], [1, 2])
+
+
+def test_a_postponed_message_counts_no_attempt(brokers):
+    brokers[0].answers = {n: {"outcome": Outcome.POSTPONED} for n in (1, 2)}
+    put(1)
+    put(2, aggregate="x")
+    Relay().drain()
+    assert [(each.status, each.attempts) for each in to("a")] == [("pending", 0)] * 2
+
+
+def test_a_message_is_unroutable_only_if_no_publisher_wants_it(brokers):
+    put(1, topic="invoice.issued")
+    put(2, topic="local.thing")
+    Relay().drain()
+    assert OutboxMessage.objects.published().get().topic == "invoice.issued"
+    assert OutboxMessage.objects.pending().get().unroutable_since is not None
+
+
+def test_a_message_without_a_queue_waits_for_the_unroutable_timeout(brokers):
+    brokers[0].answers = {1: {"outcome": Outcome.REJECTED, "is_unroutable": True}}
+    put(1)
+    for _ in range(3):
+        drain_later()
+    assert to("a").open().get().attempts == 0
+    to("a").update(unroutable_since=DatabaseNow() - timedelta(days=2))
+    assert drain_later().dead == 1
+    changes.requeue(to("a"))
+    assert Relay().drain().retried == 1
+
+
+def test_after_a_crash_the_deliveries_are_sent_one_by_one(brokers):
+    a, _ = brokers
+    a.answers = {n: {"outcome": Outcome.BROKER_DOWN} for n in (1, 2, 3)}
+    put(1, 2, 3)
+    Relay().drain()
+    first = to("a").first()
+    to("a").update(is_running=True)
+    to("a").filter(pk=first.pk).update(attempts=2)
+    a.answers, a.calls = {}, 0
+    Relay().drain()
+    assert (a.confirmed, a.calls) == ([2, 3], 2)
+    assert to("a").dead().get() == first
+
+
+def test_a_delivery_that_was_changed_in_flight_is_not_overwritten(brokers):
+    a, _ = brokers
+    a.before = lambda numbers: elsewhere(
+        lambda: to("a").update(status="discarded", lease_token=None)
+    ).result(30)
+    put(1)
+    assert Relay().drain().lost == 1
+    assert to("a").get().status == "discarded"
+
+
+def test_a_delivery_without_its_message_is_dead(brokers):
+    a, _ = brokers
+    a.answers = {n: {"outcome": Outcome.BROKER_DOWN} for n in (1, 2)}
+    put(1, 2)
+    Relay().drain()
+    OutboxMessage.objects.earliest("id").delete()
+    a.answers = {}
+    Relay().drain()
+    assert (a.confirmed, to("a").dead().count()) == ([2], 1)
+
+
+def test_deliveries_are_still_forwarded_after_the_route_has_changed(brokers, outbox_settings):
+    brokers[0].answers = {1: {"outcome": Outcome.BROKER_DOWN}}
+    put(1)
+    Relay().drain()
+    outbox_settings(ROUTES=[("#", {"publisher": "a"})])
+    Relay().drain()
+    assert publisher_for("a").confirmed == [1]
+
+
+def test_a_running_relay_forwards(brokers):
+    with closing(Stop()) as stop:
+        brokers[1].before = lambda numbers: stop.set()
+        running = elsewhere(lambda: Relay().run(stop))
+        try:
+            put(1)
+            running.result(30)
+        finally:
+            stop.set()
+    assert to("b").done().count() == 1
