@@ -22,6 +22,7 @@ class EncryptionConfig(AppConfig):
             autodetector,
             checks,
             debug,
+            decryptor_checks,
             fingerprints,
             key_checks,
             ordering,
@@ -34,6 +35,7 @@ class EncryptionConfig(AppConfig):
         autodetector.register()
         checks.register()
         key_checks.register()
+        decryptor_checks.register()
         queries.register()
         debug.install()
         uniqueness.install()

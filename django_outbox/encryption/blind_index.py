@@ -257,6 +257,11 @@ class BlindExact(Lookup):
                 " an expression that is computed from it."
             )
         field: Any = column.target
+        if field.previously:
+            raise FieldError(
+                f"{label_of(field)} may still contain values of another library, which its blind"
+                " index cannot find. Run outbox_reencrypt, then remove previously=… from the field."
+            )
         # map() has no frame of its own, whose variables an exception page would show.
         texts = list(map(field.index_text, self.values()))
         if not texts:

@@ -9,6 +9,11 @@ from __future__ import annotations
 from typing import Any
 
 
+def one_line(value: object) -> str:
+    """Return the value as text, with line breaks and terminal controls escaped."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(value))
+
+
 class EncryptionError(Exception):
     """The base class of all errors of ``django_outbox.encryption``.
 
@@ -32,7 +37,7 @@ class EncryptionError(Exception):
     def __str__(self) -> str:
         where = [] if self.place is None else [self.place]
         if self.pk is not None:
-            where.append(f"pk {self.pk}")
+            where.append(f"pk {one_line(self.pk)}")
         if self.kid is not None:
             where.append(f"key {self.kid!r}")
         return f"{', '.join(where)}: {self.reason}" if where else self.reason

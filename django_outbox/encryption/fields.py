@@ -11,7 +11,7 @@ pages do not show its variables.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
@@ -26,6 +26,7 @@ from django_outbox.encryption import crypto, overwrites, uniqueness
 from django_outbox.encryption.blind_index import BlindIndexField, lookup_for
 from django_outbox.encryption.conf import allows_plaintext, encryption_settings, keyring
 from django_outbox.encryption.crypto import open_stored, seal
+from django_outbox.encryption.decryptors import Decryptor, checked_decryptors, decrypt_with
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
@@ -81,6 +82,8 @@ class EncryptedField(models.Field):
         default is ``app.model.field``. Pass the old context after you rename the field, model or
         app. If several models share the field, through an abstract base class or a history table,
         pass a dict of the form ``{"app.model": context}``.
+    :param previously: Decryptors for the values that another library wrote into this column. They
+        are not recorded in migrations, because they may hold secrets.
     """
 
     is_encrypted = True
@@ -93,9 +96,14 @@ class EncryptedField(models.Field):
     original_context: str | None = None
 
     def __init__(
-        self, *args: Any, context: str | Mapping[str, str] | None = None, **kwargs: Any
+        self,
+        *args: Any,
+        context: str | Mapping[str, str] | None = None,
+        previously: Sequence[Decryptor] = (),
+        **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
+        self.previously = checked_decryptors(previously)
         self._given_context = context
         self._set_context(context if isinstance(context, str) else None, "")
 
@@ -176,20 +184,40 @@ class EncryptedField(models.Field):
         return super().to_python(text)
 
     def read_plaintext(self, raw: str) -> Any:
-        """Convert column text that has not been encrypted yet to a Python value.
+        """Convert column text that this package has not encrypted yet to a Python value.
 
-        Raise ``PlaintextFound`` if the text looks like another library's ciphertext, unless the
-        column is listed in ``ALLOW_FOREIGN_TOKENS``.
+        The text is plaintext, or a value that a decryptor in ``previously`` can decrypt. Raise
+        ``PlaintextFound`` if it looks like other ciphertext, unless the column is listed in
+        ``ALLOW_FOREIGN_TOKENS``.
         """
         __traceback_hide__ = True
-        if name := self._foreign_format(raw):
+        if (text := decrypt_with(self.previously, raw, self)) is not None:
+            return self.from_clear(text)
+        name = self._foreign_format(raw)
+        if self.previously and (name or not allows_plaintext(self.seal_context)):
+            raise DecryptionFailed(
+                "no decryptor in previously=… could decrypt the value. Check the old library's keys."
+                ' If the value is plaintext, list the field in OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].',
+                place=self.seal_context,
+            )
+        if name:
             raise PlaintextFound(
-                f"the column holds {name} ciphertext of another library, not plaintext. Decrypt it"
-                " with that library first. If such texts really are the values, list the field in"
+                f"the column holds {name} ciphertext of another library, not plaintext. Give the"
+                " field a decryptor with previously=…, or decrypt it with that library first. If"
+                " such texts really are the values, list the field in"
                 ' OUTBOX_ENCRYPTION["ALLOW_FOREIGN_TOKENS"].',
                 place=self.seal_context,
             )
         return self.from_clear(raw)
+
+    def _is_of_other_library(self, raw: str) -> bool:
+        """Return whether the column is being converted and the text is another library's value."""
+        __traceback_hide__ = True
+        if not (self.previously or allows_plaintext(self.seal_context)):
+            return False
+        return (
+            bool(self._foreign_format(raw)) or decrypt_with(self.previously, raw, self) is not None
+        )
 
     def _foreign_format(self, raw: str) -> str | None:
         __traceback_hide__ = True
@@ -306,9 +334,10 @@ class EncryptedField(models.Field):
         return value.raw
 
     def is_clear(self, raw: str, using: str) -> bool:
-        """Return whether the stored text should be read as plaintext instead of being decrypted.
+        """Return whether the stored text should be read by ``read_plaintext()`` and not decrypted.
 
-        Always return False unless the column is listed in ``ALLOW_PLAINTEXT``.
+        Always return False unless the column is listed in ``ALLOW_PLAINTEXT`` or the field has
+        decryptors in ``previously``.
 
         In a listed column, plaintext can look like ciphertext, so the format alone does not decide.
         The text counts as encrypted if it can be decrypted, or if it names a known key that is
@@ -316,7 +345,7 @@ class EncryptedField(models.Field):
         """
         __traceback_hide__ = True
         if not allows_plaintext(self.seal_context):
-            return False
+            return bool(self.previously) and not crypto.looks_sealed(raw)
         if not crypto.is_well_formed(raw):
             return True
         ring = keyring()
@@ -368,8 +397,9 @@ class EncryptedField(models.Field):
         """
         __traceback_hide__ = True
         if allows_plaintext(self.seal_context) and not crypto.is_well_formed(raw):
-            with suppress(ValidationError, ValueError, TypeError, PlaintextFound):
-                return self.read_plaintext(raw)
+            with suppress(ValidationError, ValueError, TypeError, EncryptionError):
+                if not self._is_of_other_library(raw):
+                    return self.read_plaintext(raw)
         return StoredValue(raw, self.seal_context)
 
     def _unreadable(self, raw: str, error: EncryptionError, connection: Any) -> Any:
@@ -377,7 +407,7 @@ class EncryptedField(models.Field):
         if self.is_clear(raw, connection.alias):
             try:
                 return self.read_plaintext(raw)
-            except PlaintextFound as foreign:
+            except (PlaintextFound, DecryptionFailed) as foreign:
                 error = foreign.with_traceback(None)
             except (ValidationError, ValueError, TypeError):
                 error = PlaintextFound(
@@ -438,10 +468,9 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value
-        if carries_stored() and isinstance(value, str):
-            is_foreign = self._foreign_format(value) and allows_plaintext(self.seal_context)
-            if is_foreign or crypto.is_well_formed(value):
-                return StoredValue(value, self.seal_context)
+        may_be_stored = carries_stored() and isinstance(value, str)
+        if may_be_stored and (crypto.is_well_formed(value) or self._is_of_other_library(value)):
+            return StoredValue(value, self.seal_context)
         if overwrites.has_mask(value):
             # A serialised row, such as a version of django-reversion, has the mask alone in place of
             # an unreadable value. Such a row can be loaded, but not saved.

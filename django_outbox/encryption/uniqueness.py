@@ -228,7 +228,8 @@ def index_may_miss_duplicates(field: Any) -> bool:
     """Return whether the field must be unique, and equal values could have different tags."""
     if field.blind_index is None:
         return False
-    is_in_transition = allows_plaintext(field.seal_context) or len(keyring(INDEX).active) > 1
+    has_untagged = bool(field.previously) or allows_plaintext(field.seal_context)
+    is_in_transition = has_untagged or len(keyring(INDEX).active) > 1
     return is_in_transition and bool(rules_with(field))
 
 

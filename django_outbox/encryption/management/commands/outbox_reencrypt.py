@@ -12,7 +12,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
 from django_outbox.encryption import conf, rotation
-from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.key_report import Undecryptable, find_unreadable, undecryptable
 from django_outbox.encryption.keyrings import Keyring
 from django_outbox.encryption.locations import Location
@@ -27,9 +27,9 @@ class Command(BaseCommand):
     """Re-encrypt stored values. The command can be stopped at any time and started again."""
 
     help = (
-        "Re-encrypt every value with the primary key, and encrypt the plaintext of fields in"
-        " ALLOW_PLAINTEXT. Safe to run while the application is running. Fails if any value"
-        " is left."
+        "Re-encrypt every value with the primary key, including the plaintext of fields in"
+        " ALLOW_PLAINTEXT and the values of other libraries in fields with previously=. Safe to run"
+        " while the application is running. Fails if any value is left."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -113,7 +113,7 @@ class Command(BaseCommand):
 
         def report(step: rotation.Step) -> None:
             if verbosity > 1:
-                self.stdout.write(f"  up to {step.after}: {step.changed:,} re-encrypted")
+                self.stdout.write(f"  up to {one_line(step.after)}: {step.changed:,} re-encrypted")
 
         result = rotation.reencrypt(source, task, report)
         verb = "would be re-encrypted" if task.dry_run else "re-encrypted"
@@ -121,7 +121,7 @@ class Command(BaseCommand):
             f"{source.name} ({where}): {result.changed:,} {verb}, {result.left:,} left"
         )
         for pk, reason in list(result.failures.items())[:_NAMED]:
-            self.stderr.write(f"  pk {pk}: {reason}")
+            self.stderr.write(one_line(f"  pk {pk}: {reason}"))
         if len(result.failures) > _NAMED:
             self.stderr.write(f"  and {len(result.failures) - _NAMED:,} more")
         return result.left

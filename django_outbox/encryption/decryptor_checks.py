@@ -1,0 +1,93 @@
+"""System checks for fields that still hold, or may hold, the values of another library."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from django.core import checks
+from django.core.checks import CheckMessage
+from django.db import Error, transaction
+
+from django_outbox.encryption import conf, rotation, uniqueness
+from django_outbox.encryption.decryptors import FernetDecryptor
+from django_outbox.encryption.exceptions import EncryptionSettingsError
+from django_outbox.encryption.fields import EncryptedField, encrypted_fields
+from django_outbox.encryption.foreign_tokens import foreign_format
+from django_outbox.encryption.queries import label_of
+
+
+def register() -> None:
+    """Register the checks. Called once, when the app is ready."""
+    checks.register(check_decryptors, checks.Tags.models)
+    checks.register(check_unconverted, checks.Tags.database)
+
+
+def check_decryptors(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check each field that has the option ``previously``."""
+    return [each for field in encrypted_fields() if field.previously for each in _check(field)]
+
+
+def _check(field: EncryptedField) -> Iterator[CheckMessage]:
+    label = label_of(field)
+    finish = "Run outbox_reencrypt, then remove previously=… from the field"
+    if uniqueness.rules_with(field):
+        yield checks.Error(
+            f"{label} cannot be unique yet, because the other library's values are not in its"
+            " blind index.",
+            hint=f"{finish}, and only then make the blind index unique.",
+            obj=field,
+            id="django_outbox_encryption.E060",
+        )
+    for decryptor in field.previously:
+        try:
+            if isinstance(decryptor, FernetDecryptor):
+                decryptor.fernet()
+        except EncryptionSettingsError as error:
+            yield checks.Warning(
+                f"{label}: {error}",
+                hint="The other library's values cannot be read until you fix this.",
+                obj=field,
+                id="django_outbox_encryption.W061",
+            )
+    yield checks.Warning(
+        f"{label} may still contain values of another library, so lookups are refused.",
+        hint=f"{finish}.",
+        obj=field,
+        id="django_outbox_encryption.W060",
+    )
+
+
+def check_unconverted(
+    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[CheckMessage]:
+    """Report columns in which lookups would miss another library's values, judging by a sample.
+
+    This check runs only with ``check --database`` and ``migrate``.
+    """
+    if not databases or conf.settings_problems():
+        return []
+    allowed = conf.encryption_settings().allow_foreign_tokens
+    return [
+        checks.Error(
+            f"{label_of(field)} ({alias}) contains values of another library, which lookups would"
+            " not find.",
+            hint="Give the field previously=[…] until outbox_reencrypt has converted all values.",
+            obj=field,
+            id="django_outbox_encryption.E062",
+        )
+        for field in encrypted_fields()
+        if field.blind_index and not field.previously and field.seal_context.lower() not in allowed
+        for alias in databases
+        if _has_foreign_values(field, alias)
+    ]
+
+
+def _has_foreign_values(field: EncryptedField, alias: str) -> bool:
+    __traceback_hide__ = True
+    # A pending migration may create the table or the column.
+    with suppress(Error), transaction.atomic(using=alias):
+        sample = rotation.FieldSource(field).stored(alias, sample=True)
+        return any(map(foreign_format, map(str, sample)))
+    return False
