@@ -144,6 +144,8 @@ class Retry:
     """How much to subtract from the column ``attempts``."""
     holds_place: bool = False
     """Whether ``attempts`` will include an uncounted attempt. See ``Claimed.uncounted``."""
+    last_cause: str = field(default="", compare=False)
+    """The value of ``Receipt.cause``, which is stored in the row."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +157,8 @@ class Dead:
     """The same code as ``Retry.cause``, or ``abandoned`` if no attempt ever reported a result."""
     refund: int = 0
     """How much to subtract from the column ``attempts``."""
+    last_cause: str = field(default="", compare=False)
+    """The value of ``Receipt.cause``, which is stored in the row."""
 
 
 Settlement: TypeAlias = Published | Released | Expired | Retry | Dead

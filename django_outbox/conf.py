@@ -64,6 +64,7 @@ class OutboxSettings:
     breaker_cap: timedelta = timedelta(seconds=30)
     shutdown_timeout: timedelta = timedelta(seconds=20)
     alert_age: timedelta = timedelta(minutes=5)
+    alert_lag: timedelta = timedelta(seconds=30)
     retention: Retention = field(default_factory=Retention)
     archive: ArchiveConfig | None = None
     consumers: ConsumerSettings = field(default_factory=ConsumerSettings)
@@ -399,6 +400,7 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "BREAKER_CAP": _duration,
     "SHUTDOWN_TIMEOUT": _duration,
     "ALERT_AGE": _duration,
+    "ALERT_LAG": _duration,
     "TOPOLOGY": lambda written: written,
 }
 

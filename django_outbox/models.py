@@ -13,6 +13,7 @@ from django.db.models import BooleanField, Expression, Q
 from django.db.models.sql.compiler import SQLCompiler
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
@@ -25,6 +26,7 @@ __all__ = [
     "AggregateCursor",
     "CallState",
     "CapturedMessage",
+    "ConsumerProcess",
     "Delivery",
     "DeliveryQuerySet",
     "DeliveryStatus",
@@ -210,6 +212,12 @@ class OutboxMessage(models.Model):
     )
     # The priority of a Django task. It is negated because MariaDB 10.6 has no descending indexes.
     niceness = models.SmallIntegerField(_("niceness"), null=True, blank=True, editable=False)
+    # A value of causes.Cause. It is empty if the failure was recorded by an older version.
+    last_cause = models.CharField(
+        _("cause"), max_length=CAUSE_LENGTH, blank=True, default="", db_default=""
+    )
+    # A requeue backdates available_at to keep the order, so the waiting time is measured from here.
+    requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
 
     #: Set on the instance that ``enqueue`` returns if it was given a key. This is not a column.
     key_outcome: KeyOutcome | None = None
@@ -494,6 +502,10 @@ class Delivery(models.Model):
     # An attempt is counted when its handler starts, not when the delivery is claimed.
     attempts = models.PositiveSmallIntegerField(_("attempts"), default=0, db_default=0)
     last_error = UnicodeTextField(_("last error"), blank=True, default="", db_default="")
+    # A value of causes.Cause.
+    last_cause = models.CharField(
+        _("cause"), max_length=CAUSE_LENGTH, blank=True, default="", db_default=""
+    )
 
     # A hash of the aggregate, or NULL if the delivery is unordered.
     ordering_key = models.BigIntegerField(_("ordering key"), null=True, blank=True)
@@ -832,6 +844,8 @@ class RelayProcess(models.Model):
     breakers = models.JSONField(
         _("open breakers"), default=dict, db_default={}, blank=True, encoder=DjangoJSONEncoder
     )
+    # The result of the last check of each publisher's broker: "" if it answered, or else the reason.
+    probes = models.JSONField(_("broker checks"), null=True, blank=True)
 
     objects = RelayProcessQuerySet.as_manager()
 
@@ -839,6 +853,61 @@ class RelayProcess(models.Model):
         required_db_features = DATABASE_FEATURES
         verbose_name = _("relay")
         verbose_name_plural = _("relays")
+
+    def __str__(self) -> str:
+        return self.name
+
+
+# Running consumer processes. See consumers/heartbeat.py.
+
+#: A consumer process counts as gone after this long without a heartbeat. This is three heartbeat intervals.
+CONSUMER_SILENCE = timedelta(seconds=30)
+
+
+class ConsumerProcessQuerySet(models.QuerySet["ConsumerProcess"]):
+    """Filters for consumer processes. Times are compared with the database's clock."""
+
+    def with_is_alive(self) -> models.QuerySet[Any]:
+        """Annotate each process with ``is_alive``, which is true if it has not stopped or fallen silent."""
+        alive = models.When(
+            stopped_at=None, seen_at__gt=DatabaseNow() - CONSUMER_SILENCE, then=True
+        )
+        return self.annotate(
+            is_alive=models.Case(alive, default=False, output_field=models.BooleanField())
+        )
+
+    def forgotten(self) -> ConsumerProcessQuerySet:
+        """Return the processes that have sent no heartbeat for a day. Pruning deletes them."""
+        return self.filter(seen_at__lt=DatabaseNow() - REMEMBERED)
+
+
+class ConsumerProcess(models.Model):
+    """One process that runs consumers, such as ``outbox_consume`` or a Celery worker.
+
+    Its counters cover the time since ``started_at``. If a process has fallen silent and ``stopped_at`` is
+    empty, it was killed or cannot reach the database.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    name = models.CharField(_("name"), max_length=100, unique=True)
+    started_at = models.DateTimeField(_("started at"), db_default=DatabaseNow())
+    seen_at = models.DateTimeField(_("seen at"), db_default=DatabaseNow())
+    stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
+    version = models.CharField(_("version"), max_length=32, blank=True, db_default="")
+    is_connected = models.BooleanField(_("connected"), default=False, db_default=False)
+    # Why the process is not connected, or which exception ended it.
+    problem = UnicodeTextField(_("problem"), blank=True, default="", db_default="")
+    handled = models.BigIntegerField(_("handled"), default=0, db_default=0)
+    failed = models.BigIntegerField(_("failed attempts"), default=0, db_default=0)
+    # One object for each queue and consumer, with the fields of consumers.activity.Report.
+    reports = models.JSONField(_("consumes"), default=list, blank=True)
+
+    objects = ConsumerProcessQuerySet.as_manager()
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("consumer process")
+        verbose_name_plural = _("consumer processes")
 
     def __str__(self) -> str:
         return self.name

@@ -662,7 +662,8 @@ def _instance(
     message.lease_expires_at = None
     message.leased_by = ""
     message.published_at = None
-    message.last_error = ""
+    message.last_error = message.last_cause = ""
+    message.requeued_at = None
     message.unroutable_since = None
     message.index_tag = row.index_tag
     message.kind = row.kind

@@ -29,6 +29,7 @@ from kombu.common import maybe_declare
 from kombu.utils.url import parse_url
 
 from django_outbox.amqp import PERSISTENT
+from django_outbox.causes import Cause
 from django_outbox.celery.calls import encoded
 from django_outbox.celery.declarations import Entity
 from django_outbox.celery.format import task_for, to_celery
@@ -533,7 +534,9 @@ class CeleryPublisher(TaskPublisher):
         task = task_for(self._options.tasks, message.topic)
         if task is None:
             reason = "no pattern in TASKS matches its topic"
-            return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
+            return Receipt(
+                message.id, Outcome.REJECTED, reason, Cause.NO_DESTINATION, is_unroutable=True
+            )
         try:
             address = address_of(self._options, self._app, task, message.topic)
         except Exception as error:  # The project's task routers can raise anything.

@@ -16,7 +16,7 @@ from hashlib import sha256
 from typing import Any, Protocol
 from uuid import UUID
 
-from django_outbox.consumers.headers import DEAD_AT, QUEUE, REASON
+from django_outbox.consumers.headers import CAUSE, DEAD_AT, QUEUE, REASON
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.messages import Message, event_identity
 
@@ -49,6 +49,8 @@ class DeadLetter:
     body: bytes = field(repr=False)
     decode: Callable[[], Message] = field(repr=False, compare=False)
     """A function that returns the event in the broker's format, or raises ``MalformedMessage``."""
+    cause: str = ""
+    """The ``Cause`` of the failure. It is empty if the broker or an older version dead-lettered the message."""
 
 
 @dataclass(slots=True)
@@ -199,6 +201,7 @@ def letter_of(
         headers=headers,
         body=body,
         decode=decode,
+        cause=text_of(headers.get(CAUSE)),
     )
 
 

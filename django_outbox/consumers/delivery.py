@@ -21,6 +21,7 @@ from uuid import UUID
 
 from django.db import Error as DatabaseError
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.inbox import (
@@ -148,7 +149,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     """
     reason = f"topic {message.topic!r} is handled by no consumer of this queue"
     if is_ordered:
-        return GiveUp(reason)
+        return GiveUp(reason, Cause.UNHANDLED.value)
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
     disposition = disposition_of(failed, message.attempt, outbox_settings().consumers.retry)
     if not isinstance(disposition, Ack | GiveUp):
@@ -224,7 +225,9 @@ def _extra(event: str, consumer: Consumer, message: Message, **more: str) -> dic
 #: How long to postpone a message that another worker may still be processing.
 _ASK_AGAIN: Final = timedelta(seconds=5)
 #: The result of an attempt that killed its worker.
-PROCESS_ENDED: Final = Failed(Failure.RAISED, "its worker's process ended")
+PROCESS_ENDED: Final = Failed(
+    Failure.RAISED, "its worker's process ended", specific_cause=Cause.CRASHED
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,13 +21,16 @@ EXCHANGE: Final = f"{OWN_PREFIX}exchange"
 REASON: Final = f"{OWN_PREFIX}reason"
 QUEUE: Final = f"{OWN_PREFIX}queue"
 DEAD_AT: Final = f"{OWN_PREFIX}dead-at"
+#: The code for the reason, which is a ``Cause``.
+CAUSE: Final = f"{OWN_PREFIX}cause"
 
 _NO_WAIT: Final = timedelta(0)
 
 
-def dead_letter_headers(reason: str, queue: str) -> dict[str, str]:
+def dead_letter_headers(reason: str, queue: str, cause: str = "") -> dict[str, str]:
     """Return the headers to add to a message that is being dead-lettered."""
-    return {REASON: reason, QUEUE: queue, DEAD_AT: datetime.now(UTC).isoformat(timespec="seconds")}
+    now = datetime.now(UTC).isoformat(timespec="seconds")
+    return {REASON: reason, QUEUE: queue, DEAD_AT: now, **({CAUSE: str(cause)} if cause else {})}
 
 
 def failed_attempts(headers: Mapping[str, Any]) -> int:

@@ -21,6 +21,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import Q, QuerySet
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.policy import Failed, Failure, Processed
@@ -35,7 +36,14 @@ from django_outbox.consumers.registry import (
 from django_outbox.context import HandlingContext, context, fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import is_locked_file, is_write_conflict, lost_connection
-from django_outbox.encryption.exceptions import UnknownKey, provider_outage
+from django_outbox.encryption.exceptions import (
+    EncryptionSettingsError,
+    KeyDisabled,
+    KeyringError,
+    UnknownKey,
+    WrongKey,
+    provider_outage,
+)
 from django_outbox.error_details import error_message
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
@@ -448,6 +456,10 @@ _MAX_COUNTED = 10_000
 _lost_connections: Counter[tuple[str, UUID]] = Counter()
 
 
+#: The errors, besides ``UnknownKey``, that mean that this process has no usable key.
+_KEY_ERRORS = (EncryptionSettingsError, KeyDisabled, KeyringError, WrongKey)
+
+
 def failure_of(error: BaseException, alias: str) -> Failed:
     """Classify an exception as a ``Failed`` result. ``alias`` is the consumer's database.
 
@@ -473,9 +485,11 @@ def failure_of(error: BaseException, alias: str) -> Failed:
             # It is retried, because this process may not know of a new tenant yet.
             return Failed(Failure.RAISED, f"UnknownTenant: {error}")
         case UnknownKey():
-            return Failed(Failure.RAISED, f"{class_name(error)}: key {error.kid!r} {error.reason}")
+            reason = f"{class_name(error)}: key {error.kid!r} {error.reason}"
+            return Failed(Failure.RAISED, reason, specific_cause=Cause.MISSING_KEY)
         case _ if unreachable := provider_outage(error):
-            return Failed(Failure.UNAVAILABLE, f"the keys of {unreachable.place!r} are unreachable")
+            reason = f"the keys of {unreachable.place!r} are unreachable"
+            return Failed(Failure.UNAVAILABLE, reason, specific_cause=Cause.KEYS_UNREACHABLE)
         case _ if lost_connection(error):
             _close_broken()
             return Failed(Failure.UNAVAILABLE, "the connection to a database was lost")
@@ -485,7 +499,9 @@ def failure_of(error: BaseException, alias: str) -> Failed:
         case _ if is_locked_file(error):
             return Failed(Failure.UNAVAILABLE, f"the database {alias!r} is locked")
         case _:
-            return Failed(Failure.RAISED, class_name(error), details=error_message(error))
+            cause = Cause.MISSING_KEY if isinstance(error, _KEY_ERRORS) else None
+            details = error_message(error)
+            return Failed(Failure.RAISED, class_name(error), details=details, specific_cause=cause)
 
 
 def refuse_lost_connections(

@@ -15,6 +15,7 @@ from datetime import timedelta
 from enum import Enum, auto
 from typing import Final, TypeAlias, assert_never
 
+from django_outbox.causes import Cause
 from django_outbox.policies import RetryPolicy, retry_delay
 from django_outbox.text import shortened
 
@@ -62,6 +63,18 @@ class Failure(Enum):
     """The payload does not match its schema."""
 
 
+_CAUSES: Final = {
+    Failure.RAISED: Cause.RAISED,
+    Failure.POSTPONED: Cause.HANDLER_POSTPONED,
+    Failure.UNAVAILABLE: Cause.OUTAGE,
+    Failure.REJECTED: Cause.HANDLER_REJECTED,
+    Failure.MALFORMED: Cause.MALFORMED,
+    Failure.UNKNOWN_TOPIC: Cause.UNHANDLED,
+    Failure.UNKNOWN_VERSION: Cause.UNKNOWN_VERSION,
+    Failure.INVALID: Cause.INVALID,
+}
+
+
 @dataclass(frozen=True, slots=True)
 class Failed:
     """The result of a failed attempt to process a message."""
@@ -72,6 +85,12 @@ class Failed:
     """The delay that the handler asked for. It is only set for ``Failure.POSTPONED``."""
     details: str = field(default="", compare=False, repr=False)
     """The exception's message, if the settings show it. It is kept out of ``reason``, which goes into headers."""
+    specific_cause: Cause | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def cause(self) -> Cause:
+        """Return the code that is stored for this failure."""
+        return self.specific_cause or _CAUSES[self.failure]
 
     @property
     def full_reason(self) -> str:
@@ -96,6 +115,8 @@ class RetryLater:
 
     delay: timedelta
     reason: str
+    cause: str = field(default="", compare=False)
+    """The ``Cause`` of the failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +127,8 @@ class Postpone:
     reason: str
     is_outage: bool = False
     """Whether a database or a key provider was down. While it is, other messages would fail as well."""
+    cause: str = field(default="", compare=False)
+    """The ``Cause`` of the failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +136,8 @@ class GiveUp:
     """The decision to move a message to the dead-letter queue, together with the reason."""
 
     reason: str
+    cause: str = field(default="", compare=False)
+    """The ``Cause`` of the failure."""
 
 
 Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp
@@ -131,21 +156,21 @@ def disposition_of(
     """
     if isinstance(result, Processed):
         return Ack(result)
-    reason = shortened(result.reason, MAX_REASON)
+    reason, cause = shortened(result.reason, MAX_REASON), result.cause.value
     match result.failure:
         case Failure.POSTPONED:
-            return Postpone(result.delay or policy.base, reason)
+            return Postpone(result.delay or policy.base, reason, cause=cause)
         case Failure.UNAVAILABLE:
             # The attempt number does not increase during an outage, so the delay needs a minimum.
             # The consumer's schedule is meant for its own failures, and may be hours long.
             delay = retry_delay(max(attempt, _OUTAGE_ATTEMPTS), replace(policy, delays=()), rng)
-            return Postpone(delay, reason, is_outage=True)
+            return Postpone(delay, reason, is_outage=True, cause=cause)
         case Failure.RAISED | Failure.UNKNOWN_TOPIC | Failure.UNKNOWN_VERSION:
             if attempt >= policy.max_attempts:
-                return GiveUp(f"{reason}, attempt {attempt} of {policy.max_attempts}")
-            return RetryLater(retry_delay(attempt, policy, rng), reason)
+                return GiveUp(f"{reason}, attempt {attempt} of {policy.max_attempts}", cause)
+            return RetryLater(retry_delay(attempt, policy, rng), reason, cause)
         case Failure.REJECTED | Failure.MALFORMED | Failure.INVALID:
-            return GiveUp(reason)
+            return GiveUp(reason, cause)
         case _ as never:
             assert_never(never)
 

@@ -37,6 +37,7 @@ from django_outbox.batches import (
     Retry,
     Settlement,
 )
+from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware
 from django_outbox.messages import Message
@@ -497,7 +498,7 @@ EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"
 #: resets attempts to 0, is overwritten. Keep this order, because MySQL lets later assignments see
 #: earlier ones.
 FAILED = """
-last_error = reason,
+last_error = reason, last_cause = cause,
 status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
 available_at = CASE WHEN delay IS NULL THEN available_at ELSE {due} END,
 unroutable_since = CASE
@@ -538,6 +539,7 @@ class FailedAttempt(NamedTuple):
     """1 if the attempt counts, or 0 if it does not because the message is unroutable."""
     refund: int = 0
     """An additional number to subtract from ``attempts``."""
+    cause: str = ""
 
 
 @dataclass(slots=True)
@@ -569,10 +571,12 @@ class Settled:
                 case Retry(delay, reason, _, is_charged, refund, holds_place):
                     seconds = max(delay.total_seconds(), 0.0)
                     text = _storable(NOT_COUNTED + reason if holds_place else reason)
-                    failed = FailedAttempt(row_id, seconds, text, int(is_charged), refund)
+                    cause = settlement.last_cause[:CAUSE_LENGTH]
+                    failed = FailedAttempt(row_id, seconds, text, int(is_charged), refund, cause)
                     settled.failed.append(failed)
                 case Dead(reason, _, refund):
-                    settled.failed.append(FailedAttempt(row_id, None, _storable(reason), 1, refund))
+                    text, cause = _storable(reason), settlement.last_cause[:CAUSE_LENGTH]
+                    settled.failed.append(FailedAttempt(row_id, None, text, 1, refund, cause))
                 case _ as never:
                     assert_never(never)
         return settled

@@ -160,7 +160,7 @@ WHERE id IN ({ids})
 _SET_FAILED = """
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     row_id BIGINT PATH '$[0]', delay DOUBLE PATH '$[1]', reason TEXT PATH '$[2]',
-    is_charged INT PATH '$[3]', refund INT PATH '$[4]'
+    is_charged INT PATH '$[3]', refund INT PATH '$[4]', cause TEXT PATH '$[5]'
 )) AS failed
 STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
 SET {changes}, lease_token = NULL, lease_expires_at = NULL

@@ -191,7 +191,8 @@ DIALECT = Dialect(
     indexes_busy_aggregates=True,
     failed="""
         SELECT (value->>0)::bigint AS row_id, (value->>1)::float8 AS delay, value->>2 AS reason,
-            (value->>3)::integer AS is_charged, (value->>4)::integer AS refund, %s::uuid AS token
+            (value->>3)::integer AS is_charged, (value->>4)::integer AS refund, value->>5 AS cause,
+            %s::uuid AS token
         FROM json_array_elements(%s)
     """,
 )

@@ -51,7 +51,7 @@ DIALECT = Dialect(
     failed="""
         SELECT json_extract(value, '$[0]') AS row_id, json_extract(value, '$[1]') AS delay,
             json_extract(value, '$[2]') AS reason, json_extract(value, '$[3]') AS is_charged,
-            json_extract(value, '$[4]') AS refund, %s AS token
+            json_extract(value, '$[4]') AS refund, json_extract(value, '$[5]') AS cause, %s AS token
         FROM json_each(%s)
     """,
 )

@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
 
+from django_outbox.causes import Cause
 from django_outbox.conf import Problem
 from django_outbox.kafka.options import (
     HANDSHAKE_ADVICE,
@@ -125,7 +126,15 @@ def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
         outcome = Outcome.BROKER_DOWN
     elif error in _STALE_PRODUCER:
         outcome = Outcome.POSTPONED
-    return Receipt(message_id, outcome, in_words(error), is_unroutable=error in UNROUTABLE)
+    return Receipt(message_id, outcome, in_words(error), _cause(error), error in UNROUTABLE)
+
+
+def _cause(error: str) -> str:
+    if error == "TOPIC_AUTHORIZATION_FAILED":
+        return Cause.ACCESS_REFUSED
+    if error in UNROUTABLE:
+        return Cause.NO_DESTINATION
+    return Cause.TOO_LARGE if error in TOO_LARGE else ""
 
 
 def in_words(error: str) -> str:
@@ -239,7 +248,15 @@ class KafkaPublisher:
         for message in messages:
             topic = self._options.topic_for(message.topic)
             if topic is None:
-                refused.append(Receipt(message.id, Outcome.REJECTED, _NO_TOPIC, is_unroutable=True))
+                refused.append(
+                    Receipt(
+                        message.id,
+                        Outcome.REJECTED,
+                        _NO_TOPIC,
+                        Cause.NO_DESTINATION,
+                        is_unroutable=True,
+                    )
+                )
                 continue
             try:
                 record = to_kafka(message)

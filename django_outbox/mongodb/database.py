@@ -598,6 +598,7 @@ _EXPIRED = [{"$set": {"status": "discarded", "last_error": EXPIRED_REASON, **_LE
 def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
     """Return the update pipeline that records a failed attempt, like ``FAILED`` in claims.py."""
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
+    changes["last_cause"] = {"$literal": message.cause}
     if message.delay is None:
         changes["status"] = "dead"
     else:

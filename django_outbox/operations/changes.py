@@ -133,6 +133,7 @@ def _requeue(rows: OutboxMessageQuerySet) -> int:
         status=Status.PENDING,
         attempts=0,
         available_at=due_again,
+        requeued_at=DatabaseNow(),
         unroutable_since=None,
     )
 

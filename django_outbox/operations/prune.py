@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from time import monotonic
 from typing import Any
@@ -34,6 +34,7 @@ from django_outbox.encryption.locations import (
 )
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.models import (
+    ConsumerProcess,
     ExternalCall,
     MessageKey,
     OutboxMessage,
@@ -80,6 +81,7 @@ class Pruned:
     """Whether a database was skipped because another process was already pruning it."""
     is_complete: bool = True
     """False if the time limit was reached before all expired rows were deleted."""
+    consumer_processes: int = field(default=0, kw_only=True)
     message_keys: int = 0
 
 
@@ -254,6 +256,9 @@ def _due_rows(
                 )
             yield _DueRows(name, settled.filter(**_older_than(status, age)), archive)
         yield _DueRows("relays", RelayProcess.objects.using(alias).forgotten().order_by("id"))
+        if has_table(ConsumerProcess, alias):
+            gone = ConsumerProcess.objects.using(alias).forgotten()
+            yield _DueRows("consumer_processes", gone.order_by("id"))
         if database_for(alias).vendor != "mongodb" and has_table(MessageKey, alias):
             yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
     if retention.processed is not None:

@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, runtime_checkable
 from uuid import UUID
 
+from django_outbox.causes import Cause
 from django_outbox.logs import Traceback
 from django_outbox.messages import Message
 
@@ -44,6 +45,10 @@ class Outcome(Enum):
     can be published: it is due again after a delay, and no attempt is counted."""
 
 
+#: The causes that metrics and signals report under the name of their outcome, as alert rules expect.
+_UNLABELLED: Final = {"", *Cause} - {Cause.RETURNED, Cause.NACKED, Cause.OUTAGE}
+
+
 @dataclass(frozen=True, slots=True)
 class Receipt:
     """A publisher's result for one message. The ``reason`` must not contain payload values."""
@@ -54,7 +59,7 @@ class Receipt:
     cause: str = ""
     """An optional code that is more specific than the outcome, such as ``returned`` or ``nacked``.
 
-    It is used as a metric label, whereas ``reason`` is meant for people.
+    It is stored with the message. If it is a ``django_outbox.causes.Cause``, operators see advice for it.
     """
     is_unroutable: bool = False
     """Whether a ``REJECTED`` message is valid but has no destination.
@@ -68,8 +73,8 @@ class Receipt:
 
     @property
     def kind(self) -> str:
-        """Return the label for metrics: ``cause`` if it is set, otherwise the outcome's name."""
-        return self.cause or self.outcome.name.lower()
+        """Return the label for metrics: ``cause``, or the outcome's name if that has no label of its own."""
+        return self.outcome.name.lower() if self.cause in _UNLABELLED else str(self.cause)
 
 
 @runtime_checkable

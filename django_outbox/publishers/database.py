@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 from django.db import Error as DatabaseError
 
+from django_outbox.causes import Cause
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.fan_out import fan_out, fan_out_alias
 from django_outbox.deliveries.vendors import store_for
@@ -73,7 +74,7 @@ class DatabasePublisher(InProcessPublisher):
             "no stored consumer handles the topic: declare one in consumers.py and run migrate,"
             f" or set OUTBOX['PUBLISHERS'][{self.alias!r}][{_OPTION!r}] to 'confirm'"
         )
-        return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
+        return Receipt(message.id, Outcome.REJECTED, reason, Cause.UNHANDLED, is_unroutable=True)
 
 
 def fan_out_failed(error: Exception, messages: Sequence[Message]) -> list[Receipt]:

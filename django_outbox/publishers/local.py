@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from time import monotonic
 from typing import Any, assert_never
 
+from django_outbox.causes import Cause
 from django_outbox.consumers.delivery import attempt
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.policy import Failed, Failure, Result
@@ -85,14 +86,15 @@ class LocalPublisher(InProcessPublisher):
         outcomes = [_outcome(failed.failure) for _, failed in failures]
         worst = max(outcomes, key=_PRECEDENCE.index)
         reason = "; ".join(f"consumer {name!r}: {failed.full_reason}" for name, failed in failures)
+        cause = failures[outcomes.index(worst)][1].cause
         if worst is not Outcome.POSTPONED:
-            return Receipt(message.id, worst, reason)
+            return Receipt(message.id, worst, reason, cause)
         if all(failed.failure is not Failure.UNAVAILABLE for _, failed in failures):
             delays = [failed.delay for _, failed in failures if failed.delay is not None]
-            return Receipt(message.id, worst, reason, delay=min(delays, default=None))
+            return Receipt(message.id, worst, reason, cause, delay=min(delays, default=None))
         if _is_outbox_down():
             return Receipt(message.id, Outcome.BROKER_DOWN, reason)
-        return Receipt(message.id, worst, reason, cause="outage")
+        return Receipt(message.id, worst, reason, cause=Cause.OUTAGE)
 
     def _attempt(self, consumer: Consumer, message: Message) -> Result:
         """Call the consumer with the message, and return the result.
@@ -120,8 +122,9 @@ class LocalPublisher(InProcessPublisher):
         return Receipt(
             message.id,
             Outcome.REJECTED,
-            "no consumer of this process takes the topic: declare one in consumers.py, or set"
+            "no consumer of this process handles the topic: declare one in consumers.py, or set"
             f" OUTBOX['PUBLISHERS'][{self.alias!r}][{_OPTION!r}] to 'confirm'",
+            Cause.UNHANDLED,
             is_unroutable=True,
         )
 

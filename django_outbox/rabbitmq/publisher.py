@@ -21,9 +21,10 @@ from typing import Any, ClassVar, Final
 from uuid import UUID, uuid4
 
 from pika import exceptions, spec
-from pika.spec import ACCESS_REFUSED, NOT_FOUND
+from pika.spec import ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED
 
 from django_outbox.amqp import SHORT_STRING_BYTES
+from django_outbox.causes import Cause
 from django_outbox.conf import (
     Problem,
     SettingsReader,
@@ -317,7 +318,7 @@ class PendingConfirms:
     def refused(self, reason: str) -> None:
         """Record that the next message could not be encoded as frames, so it has no delivery tag."""
         message_id = self.messages[self.written].message_id
-        self.receipts.append(Receipt(message_id, Outcome.REJECTED, reason))
+        self.receipts.append(Receipt(message_id, Outcome.REJECTED, reason, Cause.TOO_LARGE))
         self.written += 1
 
     def returned(self, message_id: UUID | None, reason: str) -> None:
@@ -362,7 +363,9 @@ class PendingConfirms:
         for message_id in (each.message_id for each in left):
             has_no_part = reason.outcome is Outcome.FAILED and message_id in unsent
             outcome = Outcome.NOT_SENT if has_no_part else reason.outcome
-            receipts.append(Receipt(message_id, outcome, reason.text, is_unroutable=is_refused))
+            receipts.append(
+                Receipt(message_id, outcome, reason.text, _cause(reason), is_unroutable=is_refused)
+            )
         return receipts, []
 
     def _receipt(self, message_id: UUID, acked: bool) -> Receipt:
@@ -370,14 +373,14 @@ class PendingConfirms:
         if self._returned and message_id in self._returned:
             reason = self._returned.pop(message_id)
             return Receipt(
-                message_id, Outcome.REJECTED, reason, cause="returned", is_unroutable=True
+                message_id, Outcome.REJECTED, reason, cause=Cause.RETURNED, is_unroutable=True
             )
         if acked:
             return Receipt(message_id, Outcome.CONFIRMED)
-        return Receipt(message_id, Outcome.FAILED, _NACKED, cause="nacked")
+        return Receipt(message_id, Outcome.FAILED, _NACKED, cause=Cause.NACKED)
 
 
-_NACKED: Final = "the broker refused it (nack): its queue is full or failed"
+_NACKED: Final = "the broker refused the message (nack), because a queue is full or has failed"
 #: Matches errors about the exchange. They apply to the whole batch, because a batch goes to one
 #: exchange. Any other error may be caused by a single message, so the batch is bisected.
 _OF_THE_EXCHANGE: Final = re.compile(r"no exchange|access to exchange|to internal exchange")
@@ -651,7 +654,16 @@ def bisect_rejected(
 def _receipt(message: Outgoing, reason: CloseReason) -> Receipt:
     outcome = Outcome.FAILED if reason.code in _BROKERS_FAULT else Outcome.REJECTED
     is_unroutable = reason.code in _SETUP_CODES
-    return Receipt(message.message_id, outcome, reason.text, is_unroutable=is_unroutable)
+    return Receipt(message.message_id, outcome, reason.text, _cause(reason), is_unroutable)
+
+
+def _cause(reason: CloseReason) -> str:
+    if reason.outcome is Outcome.FAILED and not reason.code:
+        return Cause.UNCONFIRMED
+    if reason.code == PRECONDITION_FAILED and "message size" in reason.text:
+        return Cause.TOO_LARGE  # RabbitMQ has no reply code of its own for this.
+    causes = {NOT_FOUND: Cause.NO_DESTINATION, ACCESS_REFUSED: Cause.ACCESS_REFUSED}
+    return causes.get(reason.code, "")
 
 
 _EXCHANGE_HINT: Final = "The name of a topic exchange, for example 'domain.events'."

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, TypeAlias, assert_never
 
 from django_outbox.batches import Claimed, Dead, Expired, Published, Released, Retry, Settlement
+from django_outbox.causes import Cause
 from django_outbox.policies import retry_delay
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.routing import Ordering
@@ -334,11 +335,12 @@ def settlement(
         case Outcome.NOT_SENT | Outcome.BROKER_DOWN | Outcome.POSTPONED:
             return Released()
         case Outcome.REJECTED if receipt.is_permanent:
-            return Dead(receipt.reason, receipt.kind)
+            return Dead(receipt.reason, receipt.kind, last_cause=receipt.cause)
         case Outcome.REJECTED | Outcome.FAILED if attempts >= policy.max_attempts:
-            return Dead(receipt.reason, receipt.kind)
+            return Dead(receipt.reason, receipt.kind, last_cause=receipt.cause)
         case Outcome.REJECTED | Outcome.FAILED:
-            return Retry(retry_delay(attempts, policy, rng), receipt.reason, receipt.kind)
+            delay = retry_delay(attempts, policy, rng)
+            return Retry(delay, receipt.reason, receipt.kind, last_cause=receipt.cause)
         case _ as never:
             assert_never(never)
 
@@ -357,7 +359,14 @@ def _postponed(
         age = datetime.now(UTC) - message.created_at if message.created_at else policy.base
         delay = min(max(age, policy.base), policy.cap, longest) * rng.uniform(0.5, 1)
     refund = 0 if message.is_ordered else 1
-    return Retry(delay, receipt.reason, receipt.kind, refund=refund, holds_place=message.is_ordered)
+    return Retry(
+        delay,
+        receipt.reason,
+        receipt.kind,
+        refund=refund,
+        holds_place=message.is_ordered,
+        last_cause=receipt.cause,
+    )
 
 
 def _unroutable(
@@ -378,7 +387,7 @@ def _unroutable(
         return Dead(receipt.reason, receipt.kind)
     ceiling = min(max(waited, base), cap)
     delay = min(ceiling * rng.uniform(0.5, 1), left)
-    return Retry(delay, receipt.reason, receipt.kind, is_charged=False)
+    return Retry(delay, receipt.reason, receipt.kind, is_charged=False, last_cause=receipt.cause)
 
 
 def is_exhausted(attempts: int, policy: RetryPolicy) -> bool:
@@ -388,5 +397,5 @@ def is_exhausted(attempts: int, policy: RetryPolicy) -> bool:
 
 def exhausted(attempts: int) -> Dead:
     """Return the settlement for a row whose relay died or lost its lease during every attempt."""
-    reason = f"never settled in {attempts - 1} attempts: each relay died or lost its lease"
-    return Dead(reason, cause="abandoned")
+    reason = f"the relay died or lost its lease in each of {attempts - 1} attempts"
+    return Dead(reason, cause=Cause.ABANDONED.value, last_cause=Cause.ABANDONED)

@@ -23,6 +23,7 @@ from time import monotonic
 from typing import TypeAlias
 
 from django_outbox.batches import Batch, Claimed
+from django_outbox.causes import Cause
 from django_outbox.conf import OutboxSettings
 from django_outbox.exceptions import is_interrupt
 from django_outbox.observers import Publishing, publishing
@@ -207,7 +208,11 @@ class InFlightBatches:
             if part.publisher is None:
                 for each in claimed:
                     part.receipts[each.row_id] = Receipt(
-                        each.message.id, Outcome.REJECTED, NO_ROUTE, is_unroutable=True
+                        each.message.id,
+                        Outcome.REJECTED,
+                        NO_ROUTE,
+                        Cause.NO_ROUTE,
+                        is_unroutable=True,
                     )
             else:
                 self._publish_in_rounds(part.publisher, part, claimed)

@@ -77,6 +77,8 @@ class Incoming:
     """Set by the worker before ``Source.ack()``: False if the message was a duplicate or was skipped."""
     reason: str = field(default="", repr=False)
     """Set by the worker before ``Source.retry()``: why the item has to be delivered again."""
+    cause: str = ""
+    """Set by the worker before ``Source.retry()`` and ``Source.dead_letter()``: the ``Cause`` of the failure."""
 
 
 class Source(ABC):
@@ -88,6 +90,8 @@ class Source(ABC):
 
     name: str = ""
     """What the source receives from, for the log."""
+    transport: str = ""
+    """The name of the transport on the dashboard and in metrics, such as ``"sqs"``."""
     fetch_size: int = 1
     """How many items to fetch at a time. The worker asks for more if a consumer takes larger batches."""
     queues: Mapping[str, ConsumedQueue] = MappingProxyType({})

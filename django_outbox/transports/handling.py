@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import before_commit
 from django_outbox.consumers.delivery import (
@@ -138,7 +139,7 @@ class Handlers:
         try:
             message = self._source.decode(item)
         except MalformedMessage as error:
-            return Undecoded(item, GiveUp(str(error)))
+            return Undecoded(item, GiveUp(str(error), Cause.MALFORMED.value))
         if message is None:
             return Undecoded(item, SKIP)
         if message.attempt != item.failures + 1:

@@ -335,6 +335,8 @@ class Worker:
 
     def _settle(self, item: Incoming, disposition: Disposition, attempt: int) -> None:
         source = self.source
+        if not isinstance(disposition, Ack):
+            item.cause = disposition.cause
         match disposition:
             case Ack(processed):
                 item.was_handled = processed is not Processed.DUPLICATE

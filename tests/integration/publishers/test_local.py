@@ -72,7 +72,7 @@ def test_a_consumer_that_raises_fails_the_message_and_spares_the_others(database
     message, neighbour = received(), received()
     receipts = publish(message, neighbour)
     assert receipts[0] == Receipt(
-        message.id, Outcome.FAILED, f"consumer 'ledger': {Broken.__module__}.Broken"
+        message.id, Outcome.FAILED, f"consumer 'ledger': {Broken.__module__}.Broken", "raised"
     )
     assert receipts[1].outcome is Outcome.CONFIRMED
     assert booked() == ["ledger", "mailer", "mailer"]

@@ -233,7 +233,7 @@ def test_a_message_that_took_its_relay_along_runs_out_of_attempts(database, outb
     assert publisher.received == []
     row.refresh_from_db()
     assert row.status == Status.DEAD
-    assert "never settled in 2 attempts" in row.last_error
+    assert row.last_cause == "abandoned"
 
 
 @on_every_database

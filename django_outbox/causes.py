@@ -1,0 +1,64 @@
+"""The codes that say why a message could not be published or handled.
+
+A code is stored beside the error's text. Advice for operators is chosen by the code, because the text can be
+anything that a handler or a broker wrote.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+from typing import Final
+
+__all__ = ["Cause"]
+
+#: The size of the columns that store a cause.
+CAUSE_LENGTH: Final = 30
+
+
+class Cause(StrEnum):
+    """Why an attempt failed. The values are stored, so they never change.
+
+    A stored cause can also be empty, or a code of another version or of a third-party publisher.
+    """
+
+    # Publishing.
+    NO_ROUTE = auto()
+    """No pattern in ``OUTBOX["ROUTES"]`` matches the topic."""
+    RETURNED = auto()
+    """RabbitMQ returned the message, because no queue is bound to its topic."""
+    NO_DESTINATION = auto()
+    """The exchange, Kafka topic or Celery task for the message does not exist or is not configured."""
+    ACCESS_REFUSED = auto()
+    """The broker's user may not publish to the destination."""
+    NACKED = auto()
+    """RabbitMQ refused the message, usually because a queue is full."""
+    UNCONFIRMED = auto()
+    """The broker did not confirm the message in time."""
+    TOO_LARGE = auto()
+    """The message exceeds a size limit of the broker."""
+    ABANDONED = auto()
+    """Every relay that claimed the message died or lost its lease."""
+
+    # Handling.
+    UNHANDLED = auto()
+    """No consumer handles the topic."""
+    RAISED = auto()
+    """The handler raised an exception."""
+    HANDLER_REJECTED = auto()
+    """The handler raised ``RejectMessage``."""
+    HANDLER_POSTPONED = auto()
+    """The handler raised ``PostponeMessage``, or had to wait for another transaction."""
+    CRASHED = auto()
+    """The process ended while it handled the message."""
+    MALFORMED = auto()
+    """The message cannot be parsed."""
+    INVALID = auto()
+    """The payload does not match its schema."""
+    UNKNOWN_VERSION = auto()
+    """The consumer does not know the message's schema version."""
+    MISSING_KEY = auto()
+    """The consumer lacks the key that decrypts the message."""
+    KEYS_UNREACHABLE = auto()
+    """The provider of a keyring is down."""
+    OUTAGE = auto()
+    """A database that the handler needs is down."""
