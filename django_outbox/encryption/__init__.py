@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from django_outbox.encryption.field_types import EncryptedJSONField
     from django_outbox.encryption.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
+    from django_outbox.encryption.subjects import Erased, Subject
     from django_outbox.encryption.typed_fields import (
         EncryptedBinaryField,
         EncryptedBooleanField,
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
 #: The module that defines each name. Names that are not listed are in ``field_types``.
 _HOMES = {
     "BlindIndexField": "blind_index",
+    "Erased": "subjects",
+    "Subject": "subjects",
     "Undecryptable": "masking",
     "keyring": "conf",
     "mask": "masking",
@@ -57,6 +60,8 @@ __all__ = [
     "EncryptedIntegerField",
     "EncryptedJSONField",
     "EncryptedTextField",
+    "Erased",
+    "Subject",
     "Undecryptable",
     "keyring",
     "mask",

@@ -28,12 +28,14 @@ from django.utils.functional import cached_property
 
 #: Every method that ``wrap`` has extended, as (class, name of the method).
 wrapped: set[tuple[type, str]] = set()
+_applied: set[tuple[type, str, str]] = set()
 
 
 def wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method by ``wrapper(original, self, ...)``. A second call does nothing."""
-    if (owner, name) in wrapped:
+    """Replace a method by ``wrapper(original, self, ...)``. Repeating a call does nothing."""
+    if (owner, name, wrapper.__module__) in _applied:
         return
+    _applied.add((owner, name, wrapper.__module__))
     original = getattr(owner, name)
 
     @wraps(original)

@@ -39,11 +39,14 @@ Keys = TypeVar("Keys")
 
 #: The names of the keyring that encrypts values and the keyring that computes blind index tags.
 DEFAULT, INDEX = "default", "index"
-RINGS = (DEFAULT, INDEX)
+#: The name of the keyring that encrypts the keys of persons.
+SUBJECTS = "subjects"
+RINGS = (DEFAULT, INDEX, SUBJECTS)
 _KEYS = (
     "KEYRINGS",
     "TOPIC_KEYS",
     "ON_ERROR",
+    "ERASURE_JOURNAL",
     "ALLOW_PLAINTEXT",
     "ALLOW_FOREIGN_TOKENS",
     "KMS",
@@ -73,6 +76,8 @@ class EncryptionSettings:
     key_services: Mapping[str, KeyService] = field(default_factory=dict, repr=False)
     #: The seconds between reloads of a keyring, or None to never reload automatically.
     reload_interval: float | None = _RELOAD_INTERVAL
+    #: The alias in ``STORAGES`` of the storage in which erasures are recorded.
+    erasure_journal: str | None = None
 
 
 def encryption_settings() -> EncryptionSettings:
@@ -278,11 +283,16 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
     if interval is not None and not (type(interval) in (int, float) and interval > 0):
         problem = 'OUTBOX_ENCRYPTION["RELOAD_INTERVAL"] must be a positive number of seconds.'
         problems.append((problem, "Use None to turn automatic reloading off."))
+    journal = raw.get("ERASURE_JOURNAL")
+    if journal is not None and journal not in list(django_settings.STORAGES):
+        problem = 'OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] must be an alias in STORAGES.'
+        problems.append((problem, "Add a storage that is not restored with the database."))
     providers = _providers(raw, "KEYRINGS", problems)
     parsed = EncryptionSettings(
         providers=providers,
         key_services=_key_services(raw, providers, problems),
         reload_interval=interval,
+        erasure_journal=journal,
         topic_providers=_providers(raw, "TOPIC_KEYS", problems),
         on_error=on_error,
         allow_plaintext=_contexts(raw, "ALLOW_PLAINTEXT", problems),

@@ -13,6 +13,7 @@ This module does not use Django and performs no I/O.
 
 from __future__ import annotations
 
+import hmac
 import os
 import re
 import struct
@@ -39,10 +40,17 @@ from django_outbox.encryption.keyrings import (
 # ``ob1`` is the version, and ``g`` means AES-256-GCM. If the field has a blind index, the token
 # starts with ``<index kid>:<32 hex digits>`` and a bar. Only canonical, unpadded base64url (RFC
 # 4648, section 5) is accepted, so the same token cannot be written in two ways.
+#
+# A value that is encrypted with a person's key has ``s`` in place of ``g``, and the id of that key
+# in place of the kid. After the person has been erased, the column holds only ``ob1.x``.
 
 VERSION = "ob1"
 ALGORITHM = "g"
 PREFIX = f"{VERSION}.{ALGORITHM}."
+SUBJECT_PREFIX = f"{VERSION}.s."
+#: The number of hex digits in the id of a person's key.
+KEY_ID_LENGTH = 32
+ERASED = f"{VERSION}.x"
 BAR = "|"
 #: What follows a blind-index tag in a stored value.
 AFTER_TAG = f"{BAR}{VERSION}."
@@ -54,10 +62,14 @@ _SHORTEST_BODY = 38
 
 _KID = rf"[{KID_CHARACTERS}]{{1,{KID_LENGTH}}}"
 _TOKEN = re.compile(
-    rf"(?:({_KID}:[0-9a-f]{{{TAG_HEX_DIGITS}}})\|)?{VERSION}\.{ALGORITHM}\.({_KID})"
+    rf"(?:({_KID}:[0-9a-f]{{{TAG_HEX_DIGITS}}})\|)?{VERSION}\."
+    rf"(?:{ALGORITHM}|s(?=\.[0-9a-f]{{{KEY_ID_LENGTH}}}\.))\.({_KID})"
     rf"\.([A-Za-z0-9_-]{{{_SHORTEST_BODY},}})"
 )
 _SEALED = re.compile(rf"{VERSION}\.|{_KID}:[0-9a-f]{{{TAG_HEX_DIGITS}}}\|")
+_SUBJECT_TOKEN = re.compile(
+    rf"(?:{_KID}:[0-9a-f]{{{TAG_HEX_DIGITS}}}\|)?{VERSION}\.s\.([0-9a-f]{{{KEY_ID_LENGTH}}})\."
+)
 
 
 class Token(NamedTuple):
@@ -79,6 +91,12 @@ def parse(stored: str) -> Token:
     if match is None:
         raise DecryptionFailed("the stored value is damaged: it is not a well-formed token.")
     return Token._make(match.groups())
+
+
+def subject_key_id(stored: str) -> str | None:
+    """Return the id of the person's key that a stored value names, or None if it names none."""
+    match = _SUBJECT_TOKEN.match(stored)
+    return None if match is None else match[1]
 
 
 def looks_sealed(stored: str) -> bool:
@@ -179,3 +197,70 @@ def forget_ciphers() -> None:
     """Clear the cached ciphers. Called after a keyring has been replaced."""
     _ciphers.cache_clear()
     _cipher.cache_clear()
+
+
+# Values that are encrypted with a person's key.
+#
+# The key is a random secret, so deriving a column's key needs only the expand step of HKDF (RFC
+# 5869, section 3.3). Nothing that is derived from it is cached, because it must end with the person.
+
+
+class SubjectSecret(NamedTuple):
+    """A person's key in plaintext, and its id."""
+
+    key_id: str
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"<SubjectSecret {self.key_id}>"
+
+
+@lru_cache(maxsize=_CACHED_CIPHERS)
+def _subject_format(context: str) -> tuple[bytes, bytes, bytes]:
+    """Return the input of HKDF-Expand, and the authenticated data before and after the header."""
+    blank = b"?" * (len(SUBJECT_PREFIX) + KEY_ID_LENGTH + 1)
+    before, _, after = format_pae("field", blank, context).partition(blank)
+    return format_pae("field", context) + b"\x01", before, after
+
+
+def _subject_cipher(
+    secret: bytes, header: str, context: str, tag: str | None
+) -> tuple[AESGCM, bytes]:
+    __traceback_hide__ = True
+    info, before, after = _subject_format(context)
+    if tag is None:
+        data = before + header.encode() + after
+    else:
+        data = format_pae("field", header, context, tag)
+    return AESGCM(hmac.digest(secret, info, "sha256")), data
+
+
+def seal_for_subject(
+    plaintext: bytes,
+    key: SubjectSecret,
+    context: str,
+    tag: str | None = None,
+    *,
+    nonce: bytes | None = None,
+) -> str:
+    """Encrypt a value like ``seal()``, but with a person's key."""
+    __traceback_hide__ = True
+    if nonce is None:
+        nonce = os.urandom(NONCE_BYTES)
+    header = f"{SUBJECT_PREFIX}{key.key_id}."
+    aead, data = _subject_cipher(key.secret, header, context, tag)
+    token = header + encode_bytes(nonce + aead.encrypt(nonce, plaintext, data))
+    return token if tag is None else f"{tag}{BAR}{token}"
+
+
+def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
+    """Decrypt a value that ``seal_for_subject()`` returned, or raise ``DecryptionFailed``."""
+    __traceback_hide__ = True
+    header = f"{SUBJECT_PREFIX}{key.key_id}."
+    tag, _, encoded = stored.partition(header)
+    aead, data = _subject_cipher(key.secret, header, context, tag[:-1] if tag else None)
+    try:
+        body = decode_bytes(encoded)
+        return aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)
+    except (InvalidTag, ValueError):
+        raise DecryptionFailed(FAILED, kid=key.key_id) from None

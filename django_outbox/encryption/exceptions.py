@@ -121,3 +121,19 @@ class PlaintextFound(EncryptionError):
 
 class StillInUse(EncryptionError):
     """The key cannot be destroyed because stored values still use it. Re-encrypt them first."""
+
+
+class InvalidSubject(EncryptionError, ValueError):
+    """The person whom a value belongs to is missing or is named wrongly. Nothing was written."""
+
+
+class SubjectErased(EncryptionError):
+    """The person has been erased, so no data can be stored for them. The value was not written.
+
+    If a consumer's handler raises this error, its changes are rolled back and the message is
+    acknowledged. To store data for a person who has come back, call ``begin_anew()`` first.
+    """
+
+
+class ErasureRefused(EncryptionError):
+    """The erasure would also destroy another person's data, or would miss data. Nothing changed."""

@@ -22,7 +22,7 @@ from django.db import DatabaseError, models
 from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.encryption import crypto, overwrites, uniqueness
+from django_outbox.encryption import crypto, overwrites, subject_fields, subject_keys, uniqueness
 from django_outbox.encryption.blind_index import BlindIndexField, lookup_for
 from django_outbox.encryption.conf import allows_plaintext, encryption_settings, keyring
 from django_outbox.encryption.crypto import open_stored, seal
@@ -30,7 +30,12 @@ from django_outbox.encryption.decryptors import Decryptor, checked_decryptors, d
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
+    EncryptionSettingsError,
+    InvalidSubject,
+    KeyringError,
     PlaintextFound,
+    SubjectErased,
+    UnknownKey,
 )
 from django_outbox.encryption.fingerprints import (
     key_problem,
@@ -44,11 +49,14 @@ from django_outbox.encryption.masking import (
     SavedMask,
     StoredValue,
     Undecryptable,
+    VerifiedValue,
     carries_stored,
     masking,
     must_open,
 )
 from django_outbox.encryption.queries import EncryptedCol, expression_to_save, stored_text
+from django_outbox.encryption.subject_fields import Owned
+from django_outbox.encryption.subjects import Erased, declaration
 
 logger = logging.getLogger("django_outbox.encryption")
 
@@ -84,6 +92,9 @@ class EncryptedField(models.Field):
         pass a dict of the form ``{"app.model": context}``.
     :param previously: Decryptors for the values that another library wrote into this column. They
         are not recorded in migrations, because they may hold secrets.
+    :param subject: The person whom the values belong to, as a kind and the name of the model's
+        field that holds the person's id, such as ``("customer", "customer_uid")``. Values are then
+        encrypted with that person's key, so that ``erase()`` can make them unreadable.
     """
 
     is_encrypted = True
@@ -100,10 +111,14 @@ class EncryptedField(models.Field):
         *args: Any,
         context: str | Mapping[str, str] | None = None,
         previously: Sequence[Decryptor] = (),
+        subject: tuple[str, str] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self.previously = checked_decryptors(previously)
+        self.subject = None if subject is None else declaration(subject, "customer_uid")
+        if self.subject is not None:
+            subject_fields.install()
         self._given_context = context
         self._set_context(context if isinstance(context, str) else None, "")
 
@@ -125,6 +140,8 @@ class EncryptedField(models.Field):
             )
         elif self._given_context:
             kwargs["context"] = self._given_context
+        if self.subject is not None:
+            kwargs["subject"] = self.subject
         return name, path, args, kwargs
 
     def contribute_to_class(
@@ -224,19 +241,35 @@ class EncryptedField(models.Field):
         is_allowed = self.seal_context.lower() in encryption_settings().allow_foreign_tokens
         return None if is_allowed else foreign_format(raw)
 
-    def decrypt(self, raw: str, ring: Keyring) -> bytes:
+    def decrypt(
+        self, raw: str, ring: Keyring, using: str | None = None, wrapped: str | None = None
+    ) -> bytes:
         """Decrypt the stored text and return its plaintext, or raise ``EncryptionError``.
+
+        If the text names a person's key, ``wrapped`` is that key as it is stored. Without it, the
+        key is read from the database ``using``. An erased value raises ``SubjectErased``.
 
         A field of a history table also accepts ciphertext of the original model's column, because a
         value that was unreadable when the row was copied is stored unchanged.
         """
         __traceback_hide__ = True
+        opener: Any = open_stored
+        key: Any = ring
+        if crypto.SUBJECT_PREFIX in raw and (key_id := crypto.subject_key_id(raw)):
+            opener = crypto.open_for_subject
+            if wrapped is None:
+                key = subject_keys.secret_by_id(key_id, using)
+            else:
+                key = subject_keys.unwrap(key_id, wrapped)
+        elif raw == crypto.ERASED:
+            raise SubjectErased("the value has been erased.")
         try:
-            return open_stored(raw, ring, self.seal_context)
+            plaintext: bytes = opener(raw, key, self.seal_context)
         except DecryptionFailed:
             if self.original_context is None:
                 raise
-        return open_stored(raw, ring, self.original_context)
+            plaintext = opener(raw, key, self.original_context)
+        return plaintext
 
     # Writing to the database.
 
@@ -245,26 +278,79 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         if value is None or hasattr(value, "resolve_expression"):
             return value
+        if isinstance(value, Erased) and not value.is_from_message:
+            return crypto.ERASED
         if isinstance(value, StoredValue):
             if isinstance(value, Undecryptable) or not self.is_clear(value.raw, connection.alias):
-                return self._stored(value)
+                return self._stored(value, connection.alias)
             value = self.read_plaintext(value.raw)
         plaintext = self.plaintext_of(value)
         key = verify_for_writing(keyring(), connection.alias)
+        return seal(plaintext, key, self.seal_context, self.tag_for(plaintext, connection.alias))
+
+    def tag_for(self, plaintext: bytes, using: str) -> str | None:
+        """Return the blind index tag to store with the plaintext, or None without an index."""
+        __traceback_hide__ = True
         index = self.blind_index
-        tag = None if index is None else index.tag(plaintext.decode(), connection.alias)
-        return seal(plaintext, key, self.seal_context, tag)
+        return None if index is None else index.tag(plaintext.decode(), using)
 
     def get_db_prep_save(self, value: Any, connection: Any) -> Any:
         """Encrypt the value for an INSERT or UPDATE, including the literals in an expression."""
         __traceback_hide__ = True
+        owner = None
+        if isinstance(value, Owned):
+            value, owner = value.value, value.instance
         if isinstance(value, uniqueness.Unsaved):
             uniqueness.refuse_taken(self, value, connection.alias)
             value = value.value
         if hasattr(value, "resolve_expression"):
             return expression_to_save(self, value)
         overwrites.refuse_mask(value)
+        if self.subject is not None:
+            owner = owner or subject_fields.raw_owner(self, value)
+            return self._for_subject(value, owner, connection)
         return self.get_db_prep_value(value, connection)
+
+    def _for_subject(self, value: Any, owner: models.Model | None, connection: Any) -> Any:
+        """Encrypt the value with the key of the person whom the instance ``owner`` names."""
+        __traceback_hide__ = True
+        using = connection.alias
+        subject = None if owner is None else subject_fields.subject_of(self, owner)
+        if type(value) is StoredValue and not self._is_per_subject(value.raw):
+            # A fixture from before the subject was declared must not bring an erased person back.
+            if self.is_clear(value.raw, using):
+                value = self.read_plaintext(value.raw)
+            elif subject is not None:
+                value = self.from_plaintext(self.decrypt(self._stored(value, using), keyring()))
+        if not subject_fields.needs_key(value):
+            return self.get_db_prep_value(value, connection)
+        if subject is None:
+            # A default says nothing about a person, and migrations write it without an instance.
+            if subject_fields.is_empty(value) or value == self.default:
+                return self.get_db_prep_value(value, connection)
+            raise InvalidSubject(self._why_no_subject(owner), place=self.seal_context)
+        key = subject_fields.secret_for(self, subject, using)
+        if key is None:
+            # A history table records the deletion of an instance that was loaded before the erasure.
+            if subject_fields.is_empty(value) or self.original_context is not None:
+                return crypto.ERASED
+            raise subject_keys.erased_error(subject, self.seal_context)
+        plaintext = self.plaintext_of(value)
+        tag = self.tag_for(plaintext, using)
+        return crypto.seal_for_subject(plaintext, key, self.seal_context, tag)
+
+    @staticmethod
+    def _is_per_subject(raw: str) -> bool:
+        return raw == crypto.ERASED or crypto.subject_key_id(raw) is not None
+
+    def _why_no_subject(self, owner: models.Model | None) -> str:
+        if owner is None:
+            return (
+                "update() and expressions do not say whose key should encrypt the value. Assign the"
+                " value to instances, and use save() or bulk_update()."
+            )
+        name = subject_fields.subject_column(self).name
+        return f"the value is encrypted with a person's key, so {name!r} must be set before saving."
 
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
         """Return the value to save.
@@ -279,14 +365,11 @@ class EncryptedField(models.Field):
         overwrites.refuse_derived(self, model_instance)
         if add and overwrites.has_mask(value):
             value = model_instance.__dict__[self.attname] = overwrites.replacing(None, value)
-        if (
-            value is None
-            or isinstance(value, StoredValue)
-            or hasattr(value, "resolve_expression")
-            or not uniqueness.index_may_miss_duplicates(self)
-        ):
+        if not subject_fields.needs_key(value):
             return value
-        return uniqueness.Unsaved(value, model_instance)
+        if uniqueness.index_may_miss_duplicates(self):
+            value = uniqueness.Unsaved(value, model_instance)
+        return value if self.subject is None else Owned(value, model_instance)
 
     def _forget_tag(self, instance: models.Model) -> None:
         """Drop the instance's cached index tag, so that Django does not validate an
@@ -303,6 +386,11 @@ class EncryptedField(models.Field):
     def plaintext_of(self, value: Any) -> bytes:
         """Return the bytes to encrypt for this value."""
         __traceback_hide__ = True
+        if isinstance(value, Erased):
+            raise SubjectErased(
+                "the value belongs to an erased person, so it cannot be stored or searched for.",
+                place=self.seal_context,
+            )
         try:
             plaintext = self.to_plaintext(value)
         except (TypeError, ValueError) as error:
@@ -317,7 +405,7 @@ class EncryptedField(models.Field):
                 f"{self.seal_context}: text with lone surrogates is not Unicode."
             ) from None
 
-    def _stored(self, value: StoredValue) -> str:
+    def _stored(self, value: StoredValue, using: str) -> str:
         if value.context != self.seal_context:
             if value.context == self.original_context:
                 return value.raw
@@ -325,10 +413,14 @@ class EncryptedField(models.Field):
                 f"a stored value of {value.context} cannot be written here.",
                 place=self.seal_context,
             )
-        if not isinstance(value, Undecryptable):
+        if not isinstance(value, Undecryptable | VerifiedValue):
             try:
-                self.decrypt(value.raw, keyring())
+                self.decrypt(value.raw, keyring(), using)
+            except SubjectErased:
+                return crypto.ERASED
             except EncryptionError as error:
+                if isinstance(error, UnknownKey) and subject_fields.verify_later(self, value.raw):
+                    return value.raw
                 error.place = self.seal_context
                 raise
         return value.raw
@@ -346,6 +438,8 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         if not allows_plaintext(self.seal_context):
             return bool(self.previously) and not crypto.looks_sealed(raw)
+        if self._is_per_subject(raw):
+            return False
         if not crypto.is_well_formed(raw):
             return True
         ring = keyring()
@@ -374,12 +468,19 @@ class EncryptedField(models.Field):
                 if isinstance(value, memoryview | bytes)
                 else str(value)
             )
+        wrapped = None
+        if self.subject is not None:
+            value, wrapped = subject_fields.split_selected(value)
         if carries_stored():
             return self._unopened(value)
         # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
         ring = keyring()
         try:
-            plaintext = self.decrypt(value, ring)
+            plaintext = self.decrypt(value, ring, connection.alias, wrapped)
+        except SubjectErased:
+            return Erased()
+        except (KeyringError, EncryptionSettingsError):
+            raise  # The keyring of the persons' keys is missing.
         except EncryptionError as error:
             return self._unreadable(value, error, connection)
         try:
@@ -396,7 +497,9 @@ class EncryptedField(models.Field):
         not depend on how one database formats that value.
         """
         __traceback_hide__ = True
-        if allows_plaintext(self.seal_context) and not crypto.is_well_formed(raw):
+        if allows_plaintext(self.seal_context) and not (
+            raw == crypto.ERASED or crypto.is_well_formed(raw)
+        ):
             with suppress(ValidationError, ValueError, TypeError, EncryptionError):
                 if not self._is_of_other_library(raw):
                     return self.read_plaintext(raw)
@@ -435,6 +538,13 @@ class EncryptedField(models.Field):
 
     # In queries.
 
+    def select_format(self, compiler: Any, sql: str, params: Any) -> Any:
+        """Select the person's key together with the value, if the field names a subject."""
+        # A subquery passes the stored text on, and the outermost query adds the key.
+        if self.subject is None or compiler.query.subquery or carries_stored():
+            return sql, params
+        return subject_fields.select_with_key(compiler.connection, sql, params)
+
     def get_lookup(self, lookup_name: str) -> Any:
         """Return the lookup class, or raise ``FieldError`` if encrypted values do not
         support it.
@@ -466,21 +576,30 @@ class EncryptedField(models.Field):
         without being encrypted a second time.
         """
         __traceback_hide__ = True
-        if isinstance(value, StoredValue):
+        if isinstance(value, StoredValue | Erased):
             return value
         may_be_stored = carries_stored() and isinstance(value, str)
-        if may_be_stored and (crypto.is_well_formed(value) or self._is_of_other_library(value)):
+        if may_be_stored and (
+            value == crypto.ERASED
+            or crypto.is_well_formed(value)
+            or self._is_of_other_library(value)
+        ):
             return StoredValue(value, self.seal_context)
         if overwrites.has_mask(value):
             # A serialised row, such as a version of django-reversion, has the mask alone in place of
             # an unreadable value. Such a row can be loaded, but not saved.
             return value if value == MASK else super().to_python(SavedMask(value))
-        return super().to_python(value)
+        try:
+            return super().to_python(value)
+        except ValidationError:
+            if self.subject is None or value != "":
+                raise
+        return Erased()  # Serialisers write an erased value as empty text, whatever its type is.
 
     def clean(self, value: Any, model_instance: Any) -> Any:
         """Validate the plaintext value, including its uniqueness if the blind index is unique."""
         __traceback_hide__ = True
-        if isinstance(value, StoredValue):
+        if isinstance(value, StoredValue | Erased):
             return value
         is_instance = isinstance(model_instance, models.Model)
         if not is_instance or model_instance._state.adding:
@@ -491,6 +610,8 @@ class EncryptedField(models.Field):
             overwrites.refuse_derived(self, model_instance)
             self._forget_tag(model_instance)
             uniqueness.validate(self, value, model_instance)
+            if self.subject is not None:
+                subject_fields.validate(self, value, model_instance)
         return value
 
     def formfield(self, **kwargs: Any) -> Any:
@@ -519,6 +640,8 @@ class EncryptedField(models.Field):
         """
         __traceback_hide__ = True
         value = self.value_from_object(obj)
+        if isinstance(value, Erased):
+            return crypto.ERASED if carries_stored() else ""
         if isinstance(value, Undecryptable) and not carries_stored():
             return MASK
         return value.raw if isinstance(value, StoredValue) else super().value_to_string(obj)

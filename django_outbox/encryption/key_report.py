@@ -96,8 +96,7 @@ def unreadable(
     """
     known, using = fingerprints.known_fingerprints(location.alias), str(location)
     for name, ring in rings.items():
-        kids = counted.index_kids if name == conf.INDEX else counted.kids
-        for kid, count in sorted(kids.items()):
+        for kid, count in sorted(counted.of_ring(name).items()):
             if ring is None:
                 yield Unreadable(source, using, name, kid, count, "could not be loaded.")
             elif (wrong := fingerprints.key_problem(ring, kid, known)) is not None:
@@ -184,6 +183,9 @@ class KeyReport:
             for using, counted in by_database.items():
                 parts = [f"{kid} {count:,}" for kid, count in sorted(counted.kids.items())]
                 parts += [f"index {k} {count:,}" for k, count in sorted(counted.index_kids.items())]
+                parts += [f"{k} {count:,}" for k, count in sorted(counted.wrapping_kids.items())]
+                if counted.per_subject:
+                    parts.append(f"with persons' keys {counted.per_subject:,}")
                 if counted.keyless:
                     parts.append(f"in plaintext {counted.keyless:,}")
                 if counted.untagged:

@@ -21,12 +21,14 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.exceptions import DecryptionFailed
+from django_outbox.encryption.subjects import Erased
 
 #: The text that is shown instead of a value. Its length does not depend on the value.
 MASK = "••••••"
 MASK_REFUSED = _(
     "This is the mask of a value that could not be read. Leave the field out, or give it a new value."
 )
+ERASED_REFUSED = _("This person has been erased, so no value can be stored for them.")
 
 
 def mask(value: object) -> str:
@@ -75,6 +77,12 @@ class StoredValue:
 
     def __hash__(self) -> int:
         return hash((self.raw, self.context))
+
+
+class VerifiedValue(StoredValue):
+    """A stored text that its creator has already decrypted, so that saving need not do it again."""
+
+    __slots__ = ()
 
 
 class Undecryptable(StoredValue, Promise):
@@ -199,6 +207,7 @@ class MaskingField(_FormField):
     """A form field mixin that shows an unreadable value as a mask and keeps it unchanged."""
 
     _is_unreadable = False
+    _is_erased = False
     #: The row's value, if it was unreadable when the form was rendered but can be read now.
     _unchanged_value: Any = None
 
@@ -209,6 +218,10 @@ class MaskingField(_FormField):
         instance = getattr(form, "instance", None)
         if isinstance(initial, StoredValue):
             self._show_a_mask()
+        elif isinstance(initial, Erased):
+            self._is_erased, self.required = True, False
+            self.widget.is_required = False
+            self.widget.attrs["placeholder"] = _("(erased)")
         elif (
             instance is not None
             and not instance._state.adding
@@ -230,6 +243,8 @@ class MaskingField(_FormField):
 
     def prepare_value(self, value: Any) -> Any:
         """Return the value to display, which is the mask if the value is unreadable."""
+        if isinstance(value, Erased):
+            return None
         return MASK if isinstance(value, StoredValue) else super().prepare_value(value)
 
     def clean(self, value: Any) -> Any:
@@ -237,6 +252,8 @@ class MaskingField(_FormField):
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value
+        if self._is_erased and _is_blank(value):
+            return Erased()
         if self._is_unreadable and value == MASK:
             return SentMask(value)
         if self._unchanged_value is not None and value == MASK:
@@ -245,11 +262,20 @@ class MaskingField(_FormField):
 
     def has_changed(self, initial: Any, data: Any) -> bool:
         """Return whether the user entered a new value. A submitted mask is not a change."""
+        if isinstance(initial, Erased):
+            return not _is_blank(data)
         if isinstance(initial, StoredValue):
             return not self.disabled and data != MASK
         if self._unchanged_value is not None and data == MASK:
             return False
         return super().has_changed(initial, data)
+
+
+def _is_blank(data: Any) -> bool:
+    """Return whether a widget sent what it shows for None. A JSON field shows ``null``."""
+    if isinstance(data, list):  # A widget with several inputs.
+        return all(map(_is_blank, data))
+    return data is False or data in (None, "", "null")
 
 
 def masking(field: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Models that record key fingerprints and key exports. They never store a key itself."""
+"""Models for key fingerprints, key exports and persons' keys. None stores a key in plaintext."""
 
 from __future__ import annotations
 
@@ -62,3 +62,40 @@ class ExportedKey(models.Model):
 
     def __str__(self) -> str:
         return f"{self.topic} {self.recipient} {self.kid}"
+
+
+class SubjectKey(models.Model):
+    """One person's key, encrypted with the keyring ``subjects``. The docs call that *wrapped*.
+
+    Erasing the person empties ``wrapped``. The row is never deleted, because a missing row means
+    that a key is lost, not that a person was erased.
+    """
+
+    id = models.CharField(_("key id"), primary_key=True, max_length=32)
+    subject = models.CharField(_("subject"), max_length=255)
+    tenant = models.CharField(_("tenant"), max_length=255, blank=True)
+    # Rows are found by a hash of subject and tenant, because MySQL's collations ignore case.
+    digest = models.CharField(_("digest"), max_length=32)
+    # A person who comes back after an erasure gets another row, with the next number.
+    generation = models.PositiveIntegerField(_("generation"), default=0)
+    wrapped = models.CharField(_("wrapped key"), max_length=255, blank=True)
+    # The ids of the keyring's keys that have wrapped this key and may still open it in a backup,
+    # separated by spaces.
+    wrapped_by = models.TextField(_("wrapped by"), blank=True)
+    erased_at = models.DateTimeField(_("erased at"), null=True, blank=True)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        app_label = "django_outbox_encryption"
+        verbose_name = _("subject key")
+        verbose_name_plural = _("subject keys")
+        default_permissions = ()
+        permissions = [("erase_subject", _("Can erase a person"))]
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_encryption_subject", fields=["digest", "generation"]
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return self.subject

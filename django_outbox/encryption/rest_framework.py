@@ -12,9 +12,10 @@ from typing import Any
 from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db.models import Model
 
-from django_outbox.encryption import compat
-from django_outbox.encryption.masking import MASK, MASK_REFUSED, StoredValue
+from django_outbox.encryption import compat, subject_fields
+from django_outbox.encryption.masking import ERASED_REFUSED, MASK, MASK_REFUSED, StoredValue
 from django_outbox.encryption.overwrites import refuse_mask, replacing
+from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.uniqueness import UniqueRule, is_duplicate, rules_of, rules_with
 
 
@@ -26,12 +27,14 @@ def install() -> None:
 def _extend(serializers: Any) -> None:
     def get_value(original: Any, field: Any, dictionary: Any) -> Any:
         # In an HTML form, a missing checkbox would otherwise mean False.
-        if _is_unreadable(field) and field.field_name not in dictionary:
+        if (_is_unreadable(field) or _is_erased(field)) and field.field_name not in dictionary:
             return serializers.empty
         return original(field, dictionary)
 
     def validate_empty_values(original: Any, field: Any, data: Any) -> Any:
         __traceback_hide__ = True
+        if _is_erased(field) and (data is serializers.empty or data in (None, "")):
+            raise serializers.SkipField  # The client sent back what it was shown.
         if data is serializers.empty:
             if _is_unreadable(field) and not isinstance(field, serializers.HiddenField):
                 raise serializers.SkipField  # The field is not required, and gets no default.
@@ -49,6 +52,7 @@ def _extend(serializers: Any) -> None:
                 if name in vars(each):
                     compat.wrap(each, name, wrapper)
     compat.wrap(serializers.Field, "validate_empty_values", validate_empty_values)
+    compat.wrap(serializers.ModelSerializer, "to_internal_value", _to_internal_value)
     compat.wrap(serializers.ModelSerializer, "build_standard_field", _build_standard_field)
     compat.wrap(serializers.ModelSerializer, "get_unique_together_validators", _together_validators)
 
@@ -57,8 +61,10 @@ def _extend(serializers: Any) -> None:
 
 
 def _represent(original: Any, field: Any, *args: Any, **kwargs: Any) -> Any:
-    """Show the mask in place of an unreadable value, whatever the type of the field."""
+    """Show the mask in place of an unreadable value and null for an erased one, in any field."""
     __traceback_hide__ = True
+    if args and isinstance(args[0], Erased):
+        return None
     if not (args and isinstance(args[0], StoredValue)):
         return original(field, *args, **kwargs)
     # In the forms of the browsable API, a checkbox or a number input would post a value of its own.
@@ -74,6 +80,34 @@ def _instance_of(serializer: Any) -> Model | None:
 def _is_unreadable(field: Any) -> bool:
     instance = _instance_of(field.parent)
     return instance is not None and isinstance(vars(instance).get(field.source), StoredValue)
+
+
+def _is_erased(field: Any) -> bool:
+    instance = _instance_of(field.parent)
+    return instance is not None and isinstance(vars(instance).get(field.source), Erased)
+
+
+def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
+    """Report a value for an erased person as a validation error of its field."""
+    __traceback_hide__ = True
+    values = original(serializer, data)
+    model, instance = serializer.Meta.model, _instance_of(serializer)
+    owned = subject_fields.subject_fields_of(model)
+    errors = {}
+    for field in serializer.fields.values() if owned else ():
+        for source in (each for each in owned if each.name == field.source and each.name in values):
+            column = subject_fields.subject_column(source)
+            stored = None if instance is None else getattr(instance, column.attname)
+            identifier = values.get(column.name, values.get(column.attname, stored))
+            if isinstance(identifier, Model):
+                identifier = getattr(identifier, column.target_field.attname)
+            if subject_fields.is_for_erased(source, values[source.name], identifier):
+                errors[field.field_name] = [ERASED_REFUSED]
+    if errors:
+        from rest_framework import exceptions  # The framework is optional.
+
+        raise exceptions.ValidationError(errors, code="erased")
+    return values
 
 
 def _encrypted_source(field: Any) -> Any:

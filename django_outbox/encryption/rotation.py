@@ -70,11 +70,21 @@ class Census:
     keyless: int = 0
     #: Encrypted values that lack the tag for the source's blind index.
     untagged: int = 0
+    #: Persons' keys, by the id of the key in the keyring ``subjects`` that wraps them.
+    wrapping_kids: Mapping[str, int] = field(default_factory=dict)
+    #: Values that are encrypted with a person's key, or have been erased.
+    per_subject: int = 0
+
+    def of_ring(self, name: str) -> Mapping[str, int]:
+        """Return the counts for the keys of one keyring."""
+        by_ring = {conf.INDEX: self.index_kids, conf.SUBJECTS: self.wrapping_kids}
+        return by_ring.get(name, self.kids)
 
     @property
     def total(self) -> int:
         """The total number of values, with or without a key."""
-        return sum(self.kids.values()) + self.keyless
+        with_key = sum(self.kids.values()) + sum(self.wrapping_kids.values()) + self.per_subject
+        return with_key + self.keyless
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,8 +321,7 @@ def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
     in_use: Counter[str] = Counter()
     for name, by_database in census(surveyed).items():
         for counted in by_database.values():
-            kids = counted.index_kids if ring_name == conf.INDEX else counted.kids
-            in_use[name] += kids.get(kid, 0)
+            in_use[name] += counted.of_ring(ring_name).get(kid, 0)
     if in_use.total():
         where = ", ".join(f"{name} {count:,}" for name, count in in_use.items() if count)
         option = " --index" if ring_name == conf.INDEX else ""

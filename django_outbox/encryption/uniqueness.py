@@ -27,6 +27,7 @@ from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.masking import SentMask, StoredValue
 from django_outbox.encryption.normalisers import normalise
+from django_outbox.encryption.subjects import Erased
 
 
 @dataclass(frozen=True)
@@ -140,7 +141,7 @@ def _field(model: type[Model], name: str) -> Any:
 
 
 def _is_known(value: Any) -> bool:
-    return not isinstance(value, StoredValue | SentMask) and not hasattr(
+    return not isinstance(value, StoredValue | SentMask | Erased) and not hasattr(
         value, "resolve_expression"
     )
 

@@ -11,6 +11,7 @@ from django.core.serializers.base import DeserializationError
 
 from django_outbox.encryption.debug import mask_field_value
 from django_outbox.encryption.masking import stored_values
+from django_outbox.encryption.subject_fields import keys_may_follow
 
 
 class Command(LoadData):
@@ -36,3 +37,8 @@ class Command(LoadData):
             except DeserializationError as error:
                 mask_field_value(error)
                 raise
+
+    def loaddata(self, fixture_labels: Any) -> None:
+        """Load the fixtures, and fail inside their transaction if a person's key is missing."""
+        with keys_may_follow(self.using):
+            super().loaddata(fixture_labels)

@@ -1,0 +1,292 @@
+"""Give a field that names a subject the person's key, when it writes and when it reads.
+
+Django passes a value to a field without its row. For writing, the value is therefore wrapped in
+``Owned`` together with its instance. For reading, the query appends the wrapped key to the stored
+text, so that both come from one statement and one snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from copy import copy
+from typing import Any
+
+from django.core.exceptions import ValidationError
+from django.db import connections
+from django.db.models import Model, QuerySet, Value
+from django.utils.translation import gettext as _
+
+from django_outbox.encryption import compat, crypto, subject_keys
+from django_outbox.encryption.crypto import SubjectSecret
+from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
+from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.queries import label_of
+from django_outbox.encryption.subjects import Erased, Subject
+from django_outbox.encryption.tenancy import detected
+
+
+def subject_column(field: Any) -> Any:
+    """Return the model field that holds the id of this encrypted field's subject."""
+    return field.model._meta.get_field(field.subject[1])
+
+
+def subject_named(field: Any, identifier: Any) -> Subject | None:
+    """Return the subject that a value of the subject's column names, or None if it is empty."""
+    if identifier is None or identifier == "":
+        return None
+    try:
+        return Subject(field.subject[0], subject_column(field).to_python(identifier))
+    except InvalidSubject as error:
+        error.place = label_of(field)
+        raise
+
+
+def subject_of(field: Any, instance: Model) -> Subject | None:
+    """Return the person whom the field's value belongs to, or None if the instance names nobody."""
+    return subject_named(field, getattr(instance, subject_column(field).attname))
+
+
+def subject_fields_of(model: type[Model]) -> list[Any]:
+    """Return the model's encrypted fields that name a subject."""
+    return [each for each in model._meta.concrete_fields if _names_subject(each)]
+
+
+def _names_subject(field: Any) -> bool:
+    return hasattr(field, "is_encrypted") and field.subject is not None
+
+
+def is_empty(value: Any) -> bool:
+    """Return whether the value is empty text or empty bytes, which say nothing about a person."""
+    return isinstance(value, str | bytes) and not value
+
+
+def needs_key(value: Any) -> bool:
+    """Return whether saving the value encrypts it."""
+    return not (
+        value is None
+        or isinstance(value, StoredValue | Erased)
+        or hasattr(value, "resolve_expression")
+    )
+
+
+# Writing.
+
+
+class Owned:
+    """A value on its way to the database, with the instance that says whom it belongs to."""
+
+    __slots__ = ("instance", "value")
+
+    def __init__(self, value: Any, instance: Model) -> None:
+        self.value = value
+        self.instance = instance
+
+
+class _Write:
+    """One call of ``save()``, ``bulk_create()`` or ``bulk_update()``, and the keys that it uses."""
+
+    def __init__(self, fields: Sequence[Any], instances: Sequence[Model], *, raw: bool) -> None:
+        self.fields, self.instances, self.raw = fields, instances, raw
+        self._secrets: dict[tuple[str, str, Subject], SubjectSecret | None] = {}
+
+    def secret(self, subject: Subject, using: str) -> SubjectSecret | None:
+        """Return the person's key. The first call fetches the keys for all instances."""
+        __traceback_hide__ = True
+        tenant = subject_keys.active_tenant()
+        if (using, tenant, subject) not in self._secrets:
+            wanted = {subject, *(() if self._secrets else self._subjects())}
+            for each, secret in subject_keys.secrets_for_writing(wanted, using).items():
+                self._secrets[using, tenant, each] = secret
+        return self._secrets[using, tenant, subject]
+
+    def _subjects(self) -> Iterator[Subject]:
+        for instance in self.instances:
+            for field in self.fields:
+                if needs_key(vars(instance).get(field.attname)) and (
+                    subject := subject_of(field, instance)
+                ):
+                    yield subject
+
+
+_write: ContextVar[_Write | None] = ContextVar("django_outbox_encryption_write", default=None)
+
+
+@contextmanager
+def _writing(
+    fields: Sequence[Any], instances: Sequence[Model], *, raw: bool = False
+) -> Iterator[None]:
+    token = _write.set(_Write(fields, instances, raw=raw))
+    try:
+        yield
+    finally:
+        _write.reset(token)
+
+
+def secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | None:
+    """Return the key with which the field encrypts for this person, or None if they are erased."""
+    __traceback_hide__ = True
+    hook = detected()
+    if hook is not None and hook.is_shared(field.model) and not hook.is_shared(SubjectKey):
+        raise EncryptionSettingsError(
+            "all tenants share this table, but each has its own table of persons' keys. Make"
+            " django_outbox.encryption a shared app only.",
+            place=label_of(field),
+        )
+    return (_write.get() or _Write((), (), raw=False)).secret(subject, using)
+
+
+def raw_owner(field: Any, value: Any) -> Model | None:
+    """Return the instance of a raw save, as in ``loaddata``, which does not call ``pre_save()``."""
+    write = _write.get()
+    if write is None or not write.raw or field not in write.fields:
+        return None
+    [instance] = write.instances
+    return instance if vars(instance).get(field.attname) is value else None
+
+
+def is_for_erased(field: Any, value: Any, identifier: Any) -> bool:
+    """Return whether saving the value would fail because the person with this id is erased."""
+    if not needs_key(value) or is_empty(value):
+        return False
+    try:
+        subject = subject_named(field, identifier)
+    except (InvalidSubject, ValidationError):
+        return False  # The field that holds the id is validated separately.
+    return subject is not None and subject_keys.is_erased(subject)
+
+
+def validate(field: Any, value: Any, instance: Model) -> None:
+    """Raise ``ValidationError`` if the value cannot be saved because its person is erased."""
+    if is_for_erased(field, value, getattr(instance, subject_column(field).attname)):
+        raise ValidationError(ERASED_REFUSED, code="erased")
+
+
+_unverified: ContextVar[dict[str, tuple[Any, str]] | None] = ContextVar(
+    "django_outbox_encryption_unverified", default=None
+)
+
+
+@contextmanager
+def keys_may_follow(using: str) -> Iterator[None]:
+    """Accept stored values whose person's key is missing, and verify them at the end of the block.
+
+    A fixture may list a row before the key that decrypts it.
+    """
+    __traceback_hide__ = True
+    unverified: dict[str, tuple[Any, str]] = {}
+    token = _unverified.set(unverified)
+    try:
+        yield
+    finally:
+        _unverified.reset(token)
+    for field, raw in unverified.values():
+        field.get_db_prep_value(StoredValue(raw, field.seal_context), connections[using])
+
+
+def verify_later(field: Any, raw: str) -> bool:
+    """Note a value whose person's key is missing. Return False outside ``keys_may_follow()``."""
+    unverified, key_id = _unverified.get(), crypto.subject_key_id(raw)
+    if unverified is None or key_id is None:
+        return False
+    unverified[key_id] = field, raw
+    return True
+
+
+def install() -> None:
+    """Extend Django's methods that write rows. This runs when the first field names a subject."""
+    compat.wrap(Model, "save_base", _save_base)
+    compat.wrap(QuerySet, "bulk_create", _bulk_create)
+    compat.wrap(QuerySet, "bulk_update", _bulk_update)
+    for module in ("django.contrib.admin.helpers", "django.contrib.admin.templatetags.admin_list"):
+        compat.when_imported(module, _extend_admin)
+
+
+def _save_base(original: Any, instance: Model, raw: bool = False, *args: Any, **kwargs: Any) -> Any:
+    __traceback_hide__ = True
+    fields = subject_fields_of(type(instance))
+    if not fields:
+        return original(instance, raw, *args, **kwargs)
+    with _writing(fields, [instance], raw=raw):
+        return original(instance, raw, *args, **kwargs)
+
+
+def _bulk_create(
+    original: Any, queryset: Any, objs: Iterable[Model], *args: Any, **kwargs: Any
+) -> Any:
+    __traceback_hide__ = True
+    fields = subject_fields_of(queryset.model)
+    if not fields:
+        return original(queryset, objs, *args, **kwargs)
+    objs = list(objs)
+    with _writing(fields, objs):
+        return original(queryset, objs, *args, **kwargs)
+
+
+def _bulk_update(
+    original: Any, queryset: Any, objs: Iterable[Model], fields: Any, *args: Any, **kwargs: Any
+) -> Any:
+    __traceback_hide__ = True
+    owned = subject_fields_of(queryset.model)
+    if owned and fields:
+        fields = list(fields)
+        owned = [each for each in owned if each.name in fields]
+    if not (owned and fields):
+        return original(queryset, objs, fields, *args, **kwargs)
+    # bulk_update() does not call pre_save(), so it gets copies whose values name their instance.
+    objs, copies = list(objs), []
+    for instance in objs:
+        copies.append(copy(instance))
+        for field in owned:
+            if needs_key(value := getattr(instance, field.attname)):
+                vars(copies[-1])[field.attname] = Value(Owned(value, copies[-1]), field)
+    with _writing(owned, objs):
+        return original(queryset, copies, fields, *args, **kwargs)
+
+
+# Reading.
+
+#: Separates the stored text from the wrapped key in the result of a query.
+_SEPARATOR = "#ob1#"
+_KEY_ID = {
+    "postgresql": "SUBSTR({value}, STRPOS({value}, '{prefix}') + {skip}, {length})",
+    "sqlite": "SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length})",
+    # ASCII text can be compared with and appended to text of any collation.
+    "mysql": "CONVERT(SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length}) USING ascii)",
+}
+
+
+def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[str, Any]:
+    """Return SQL that selects a stored value, followed by the wrapped key that the value names."""
+    template = _KEY_ID.get(connection.vendor)
+    if template is None:
+        return sql, params
+    prefix = crypto.SUBJECT_PREFIX
+    key_id = template.format(
+        value=sql, prefix=prefix, skip=len(prefix), length=crypto.KEY_ID_LENGTH
+    )
+    table = connection.ops.quote_name(SubjectKey._meta.db_table)
+    row = f"FROM {table} outbox_key WHERE outbox_key.id = {key_id}"
+    if connection.vendor == "mysql":
+        wrapped = f"CONVERT(CONCAT('{_SEPARATOR}', outbox_key.wrapped) USING ascii)"
+        both = f"CONCAT({sql}, COALESCE((SELECT {wrapped} {row}), ''))"
+    else:
+        both = f"({sql} || COALESCE((SELECT '{_SEPARATOR}' || outbox_key.wrapped {row}), ''))"
+    return both, (*params, *params, *params)
+
+
+def split_selected(selected: str) -> tuple[str, str | None]:
+    """Return the stored text and the wrapped key, which is None if the query did not select it."""
+    stored, separator, wrapped = selected.rpartition(_SEPARATOR)
+    return (stored, wrapped) if separator and crypto.SUBJECT_PREFIX in stored else (selected, None)
+
+
+def _extend_admin(module: Any) -> None:
+    compat.wrap(module, "display_for_field", _display_for_field)
+
+
+def _display_for_field(original: Any, value: Any, *args: Any, **kwargs: Any) -> Any:
+    """Name an erased value in the admin, which would fail on one in a boolean column."""
+    return _("(erased)") if isinstance(value, Erased) else original(value, *args, **kwargs)

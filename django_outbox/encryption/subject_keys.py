@@ -1,0 +1,230 @@
+"""Create and look up persons' keys, which the table of ``SubjectKey`` holds.
+
+A key is kept in memory only for one operation, such as a ``save()``. A longer cache would keep
+decrypting after an erasure, and could encrypt with a key whose row has been rolled back.
+
+A stored key is *wrapped*: it is encrypted with the keyring ``subjects``, in the same format as the
+value of a column. ``<key id>:<digest of the subject>`` takes the place of the blind index tag, so
+the wrapped key cannot be moved to another row or person.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any
+
+from django.db import connections, router
+from django.db.models import QuerySet
+
+from django_outbox.encryption import conf, crypto
+from django_outbox.encryption.crypto import SubjectSecret
+from django_outbox.encryption.exceptions import (
+    DecryptionFailed,
+    EncryptionSettingsError,
+    SubjectErased,
+    UnknownKey,
+)
+from django_outbox.encryption.fingerprints import verify_for_writing
+from django_outbox.encryption.keyrings import KEY_BYTES, Key, Keyring
+from django_outbox.encryption.locations import all_rows, database_identity
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.tenancy import detected
+
+WRAPPING_CONTEXT = "django_outbox_encryption.subjectkey.wrapped"
+#: The number of values in one ``IN`` list. SQLite may allow only 999 parameters.
+_CHUNK = 900
+
+
+def keys_alias() -> str:
+    """Return the alias of the database that holds the persons' keys."""
+    return router.db_for_write(SubjectKey)
+
+
+def key_rows(using: str | None = None) -> QuerySet[SubjectKey]:
+    """Return all rows of the table of persons' keys."""
+    return all_rows(SubjectKey, using or keys_alias())
+
+
+def active_tenant() -> str:
+    """Return the name of the active tenant, or an empty string."""
+    hook = detected()
+    name = None if hook is None else hook.current()
+    return "" if name is None else str(name)
+
+
+def is_configured() -> bool:
+    """Return whether the project has the keyring that persons' keys need."""
+    return conf.SUBJECTS in conf.encryption_settings().providers
+
+
+def in_chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
+    """Yield the items in lists that are short enough for one ``IN`` condition."""
+    listed = list(items)
+    return (listed[start : start + _CHUNK] for start in range(0, len(listed), _CHUNK))
+
+
+def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
+    """Return an unsaved row, without a key, for a person of the active tenant."""
+    tenant = active_tenant()
+    return SubjectKey(
+        id=os.urandom(crypto.KEY_ID_LENGTH // 2).hex(),
+        subject=str(subject),
+        tenant=tenant,
+        digest=subject.digest(tenant),
+        generation=generation,
+    )
+
+
+def with_new_key(row: SubjectKey, using: str) -> SubjectKey:
+    """Give an unsaved row a new random key, and return the row."""
+    __traceback_hide__ = True
+    key = verify_for_writing(conf.keyring(conf.SUBJECTS), using)
+    row.wrapped, row.wrapped_by = wrap(os.urandom(KEY_BYTES), row, key), key.kid
+    return row
+
+
+def wrap(secret: bytes, row: SubjectKey, key: Key) -> str:
+    """Encrypt a person's key for storing it in this row."""
+    __traceback_hide__ = True
+    return crypto.seal(secret, key, WRAPPING_CONTEXT, f"{row.id}:{row.digest}")
+
+
+# Reading.
+
+#: The key that was unwrapped last, with its wrapped text. It serves the other columns of the same
+#: row. After an erasure the database no longer returns that text, so the entry is never used again.
+_last: list[tuple[str, Keyring, SubjectSecret] | None] = [None]
+
+
+def forget_last_key() -> None:
+    """Drop the one key that this process remembers."""
+    _last[0] = None
+
+
+conf.on_change.append(forget_last_key)
+
+
+def unwrap(key_id: str, wrapped: str) -> SubjectSecret:
+    """Decrypt a person's key. Raise ``SubjectErased`` if the wrapped text is empty."""
+    __traceback_hide__ = True
+    if not wrapped:
+        raise SubjectErased("the person has been erased.", kid=key_id)
+    ring, last = conf.keyring(conf.SUBJECTS), _last[0]
+    if last is not None and last[0] == wrapped and last[1] is ring and last[2].key_id == key_id:
+        return last[2]
+    if not wrapped.startswith(key_id):
+        raise DecryptionFailed("the person's key was copied from another row.", kid=key_id)
+    key = SubjectSecret(key_id, crypto.open_stored(wrapped, ring, WRAPPING_CONTEXT))
+    _last[0] = wrapped, ring, key
+    return key
+
+
+def secret_by_id(key_id: str, using: str | None = None) -> SubjectSecret:
+    """Look up a person's key by its id, with one query.
+
+    :raises SubjectErased: If the person has been erased.
+    :raises UnknownKey: If the table has no such key.
+    """
+    __traceback_hide__ = True
+    for wrapped in key_rows(using).filter(pk=key_id).values_list("wrapped", flat=True):
+        return unwrap(key_id, wrapped)
+    raise UnknownKey(
+        "is a person's key that is missing from the table of SubjectKey. Load the dump of that"
+        " table, or activate the person's tenant.",
+        kid=key_id,
+    )
+
+
+def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:
+    """Return the newest row of each of the active tenant's persons who has one."""
+    tenant = active_tenant()
+    by_digest = {subject.digest(tenant): subject for subject in subjects}
+    rows = (row for part in in_chunks(by_digest) for row in key_rows(using).filter(digest__in=part))
+    return {by_digest[row.digest]: row for row in sorted(rows, key=lambda row: row.generation)}
+
+
+def is_erased(subject: Subject | str | tuple[str, Any]) -> bool:
+    """Return whether a person has been erased and has not come back through ``begin_anew()``.
+
+    :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
+    :returns: True if no data can be stored for the person.
+    """
+    found = current_rows([Subject.of(subject)], keys_alias())
+    return any(not row.wrapped for row in found.values())
+
+
+# Writing.
+
+
+def secrets_for_writing(
+    subjects: Collection[Subject], using: str
+) -> dict[Subject, SubjectSecret | None]:
+    """Return the key of each person, or None for an erased person.
+
+    Missing keys are created in the caller's transaction, so they commit or roll back with the
+    values that they encrypt.
+    """
+    __traceback_hide__ = True
+    refuse_database(using)
+    secrets: dict[Subject, SubjectSecret | None] = {}
+    for subject, row in rows_or_created(subjects, using).items():
+        if row.wrapped and not row.wrapped.startswith(f"{row.id}:{row.digest}"):
+            raise DecryptionFailed("the person's key belongs to another person.", kid=row.id)
+        secrets[subject] = unwrap(row.id, row.wrapped) if row.wrapped else None
+    return secrets
+
+
+def rows_or_created(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:
+    """Return the newest row of each person, and create a key for those who have none."""
+    found = current_rows(subjects, using)
+    missing = [subject for subject in subjects if subject not in found]
+    if missing:
+        found |= insert_or_read([with_new_key(new_row(each), using) for each in missing], using)
+    return found
+
+
+def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectKey]:
+    """Insert the rows, and return the newest row of each person. Another writer's row may win."""
+    # A fixed order keeps two transactions with common persons from deadlocking.
+    rows = sorted(rows, key=lambda row: row.digest)
+    key_rows(using).bulk_create(rows, ignore_conflicts=True, batch_size=_CHUNK)
+    connection = connections[using]
+    if connection.vendor != "mysql":
+        return current_rows([Subject.of(row.subject) for row in rows], using)
+    # A REPEATABLE READ snapshot would not show the other writer's row.
+    table, found = connection.ops.quote_name(SubjectKey._meta.db_table), list[SubjectKey]()
+    for part in in_chunks(row.digest for row in rows):
+        marks = ", ".join(["%s"] * len(part))
+        sql = f"SELECT * FROM {table} WHERE digest IN ({marks}) LOCK IN SHARE MODE"
+        found += key_rows(using).raw(sql, part)
+    return {Subject.of(row.subject): row for row in sorted(found, key=lambda row: row.generation)}
+
+
+def database_problem(using: str) -> str | None:
+    """Return why values in this database cannot be encrypted with persons' keys, or None."""
+    home = keys_alias()
+    if connections[using].vendor == "mongodb":
+        return "persons' keys are not supported on MongoDB."
+    if using != home and database_identity(using) != database_identity(home):
+        return (
+            f"its values are written to the database {using!r}, but persons' keys are stored in"
+            f" {home!r}. Route django_outbox_encryption.SubjectKey to the same database."
+        )
+    return None
+
+
+def refuse_database(using: str) -> None:
+    """Raise ``EncryptionSettingsError`` if persons' keys cannot be used with this database."""
+    if problem := database_problem(using):
+        raise EncryptionSettingsError(f"A subject is declared, but {problem}")
+
+
+def erased_error(subject: Subject, place: str) -> SubjectErased:
+    """Return the error for an attempt to store data for an erased person."""
+    return SubjectErased(
+        f"this {subject.kind} has been erased, so no data can be stored for them. If the person"
+        " has come back, call begin_anew() first.",
+        place=place,
+    )

@@ -1,0 +1,142 @@
+"""Subjects, which are the persons whom encrypted values belong to, and the marker ``Erased``.
+
+A field or an event type that names its subject encrypts its values with a key of that person.
+Erasing the person destroys the key. This module performs no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, NoReturn, TypeAlias
+from uuid import UUID
+
+from django.utils.functional import Promise
+
+from django_outbox.encryption.exceptions import InvalidSubject, SubjectErased
+from django_outbox.encryption.keyrings import format_pae
+
+_KIND = re.compile(r"[a-z][a-z0-9_-]{0,49}")
+_UUID = re.compile(r"[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
+LONGEST_ID = 200
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class Subject:
+    """A person, identified by a kind and an id. ``str()`` returns ``kind:id``.
+
+    The kind keeps customer 7 apart from employee 7. In a project with tenants, a subject always
+    refers to a person of the active tenant.
+
+    :param kind: A lowercase word, such as ``"customer"``.
+    :param id: An integer, a UUID, or a text of at most 200 characters. It is stored in plaintext
+        and is never erased, so it must not be personal data such as an e-mail address.
+    :raises InvalidSubject: If the kind or the id is invalid.
+    """
+
+    kind: str
+    id: str
+
+    def __init__(self, kind: str, id: str | int | UUID) -> None:  # noqa: A002  # named after the attribute
+        object.__setattr__(self, "kind", valid_kind(kind))
+        object.__setattr__(self, "id", _id_text(kind, id))
+
+    @classmethod
+    def of(cls, given: SubjectLike) -> Subject:
+        """Convert ``"customer:7"`` or ``("customer", 7)`` to a ``Subject``."""
+        match given:
+            case Subject():
+                return given
+            case str() if ":" in given:
+                return cls(*given.split(":", 1))
+            case (kind, identifier):
+                return cls(kind, identifier)
+        raise InvalidSubject('A subject is written as "kind:id" or as a pair (kind, id).')
+
+    def digest(self, tenant: str | None) -> str:
+        """Return 32 hex digits that identify this person of this tenant in any collation."""
+        return sha256(format_pae("subject", tenant or "", self.kind, self.id)).hexdigest()[:32]
+
+    def __str__(self) -> str:
+        return f"{self.kind}:{self.id}"
+
+
+SubjectLike: TypeAlias = Subject | str | tuple[str, str | int | UUID]
+
+
+def valid_kind(kind: object) -> str:
+    """Return the kind of a subject, or raise ``InvalidSubject`` if it is not a lowercase word."""
+    if not (isinstance(kind, str) and _KIND.fullmatch(kind)):
+        raise InvalidSubject(
+            "The kind of a subject starts with a lowercase letter, and has at most 50 lowercase"
+            ' letters, digits, hyphens or underscores, for example "customer".'
+        )
+    return kind
+
+
+def _id_text(kind: str, given: object) -> str:
+    text = str(given) if isinstance(given, str | int | UUID) and type(given) is not bool else ""
+    if not (0 < len(text) <= LONGEST_ID and text.isprintable() and text == text.strip()):
+        raise InvalidSubject(
+            f"The id of a subject of the kind {kind!r} must be an integer, a UUID, or a text of 1"
+            f" to {LONGEST_ID} printable characters without spaces around it."
+        )
+    # A column and a payload may spell the same UUID differently.
+    return str(UUID(text)) if _UUID.fullmatch(text) else text
+
+
+def declaration(given: object, example: str) -> tuple[str, str]:
+    """Validate the ``subject`` argument of a field or an event type, and return it as a tuple."""
+    match given:
+        case (kind, str() as source) if source:
+            return valid_kind(kind), source
+    raise InvalidSubject(f'subject must be a pair such as ("customer", "{example}").')
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSubject:
+    """The subject that an event type declares."""
+
+    kind: str
+    #: The JSON pointer of the subject's id in the payload.
+    pointer: str
+    #: Whether personal fields are encrypted with the person's key rather than the topic's key.
+    has_own_key: bool
+
+
+#: The event types that name a subject, by topic and version. The outbox's registry maintains it.
+topic_subjects: dict[tuple[str, int], TopicSubject] = {}
+
+
+class Erased(str, Promise):
+    """The value that is read in place of an encrypted value of an erased person.
+
+    Test for it with ``isinstance(value, Erased)``. Whatever the type of the field, it is false and
+    behaves like an empty string, so that templates and JSON responses keep working.
+
+    An encrypted field saves the marker as an erased value. Saving it in an unencrypted field raises
+    ``SubjectErased``, and so does saving a marker that came from the payload of a message.
+    """
+
+    #: Whether it stands for a field of a payload rather than for a column.
+    is_from_message = False
+
+    def __new__(cls, *, is_from_message: bool = False) -> Erased:
+        """Create a marker."""
+        marker = super().__new__(cls)
+        marker.is_from_message = is_from_message
+        return marker
+
+    def __repr__(self) -> str:
+        return "<erased>"
+
+    def __getnewargs__(self) -> Any:
+        return ()
+
+    def _proxy____cast(self) -> NoReturn:
+        """Raise ``SubjectErased`` when Django prepares the marker for an unencrypted column."""
+        raise SubjectErased(
+            "the value belongs to an erased person, so it cannot be stored or searched for. Test"
+            " for it with isinstance(value, Erased)."
+        )

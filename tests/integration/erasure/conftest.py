@@ -1,0 +1,91 @@
+"""The app ``clinic``, the keyring ``subjects`` and a journal for the tests of erasure."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pytest
+from django.db import connection
+
+from django_outbox.encryption.models import SubjectKey
+from tests.conftest import EVERY_DATABASE
+from tests.integration.encryption.conftest import entry
+from tests.integration.erasure import clinic_installed
+from tests.integration.erasure.models import Nurse, Patient
+
+on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+
+NURSE_VALUES = {
+    "text": "night shift",
+    "integer": 7,
+    "decimal": Decimal("1.50"),
+    "boolean": True,
+    "datetime": datetime(2026, 1, 2, 3, 4, tzinfo=UTC),
+    "json": {"a": [1]},
+    "binary": b"\x00\x01",
+}
+
+
+@pytest.fixture
+def rings(settings, tmp_path):
+    """Set the keyring ``subjects`` and other keys of ``OUTBOX_ENCRYPTION``."""
+    settings.STORAGES = {
+        **settings.STORAGES,
+        "erasures": {
+            "BACKEND": "django.core.files.storage.FileSystemStorage",
+            "OPTIONS": {"location": tmp_path / "journal"},
+        },
+    }
+
+    def put(*subjects, default=None, **options):
+        settings.OUTBOX_ENCRYPTION = {
+            "KEYRINGS": {
+                "default": default or entry("a"),
+                "index": entry("i1"),
+                "subjects": " ".join(subjects or [entry("s1")]),
+            },
+            "ERASURE_JOURNAL": "erasures",
+            **options,
+        }
+
+    put()
+    return put
+
+
+@pytest.fixture
+def clinic_app():
+    with clinic_installed() as config:
+        yield config
+
+
+@pytest.fixture
+def clinic(database, rings, clinic_app):
+    """Create the app's tables, and empty them afterwards."""
+    models = list(clinic_app.get_models())
+    if Patient._meta.db_table not in connection.introspection.table_names():
+        with connection.schema_editor() as editor:
+            for model in models:
+                editor.create_model(model)
+    yield
+    with connection.cursor() as cursor:
+        for model in reversed(models):
+            cursor.execute(f"DELETE FROM {model._meta.db_table}")
+
+
+def patient(name="Ada", **values):
+    values = {"email": f"{name.lower()}@example.com", "born": date(1990, 5, 17), **values}
+    return Patient.objects.create(name=name, **values)
+
+
+def nurse(number="7"):
+    return Nurse.objects.create(number=number, **NURSE_VALUES)
+
+
+def subject(person):
+    return f"patient:{person.uid}" if isinstance(person, Patient) else f"nurse:{person.number}"
+
+
+def destroy_key(person):
+    """Empty the person's key and leave the rows alone, as a copy of them would be."""
+    assert SubjectKey.objects.filter(subject=subject(person)).update(wrapped="") == 1
