@@ -1,8 +1,8 @@
 """Let ``outbox_keys`` and ``outbox_reencrypt`` count and re-encrypt the fields in payloads.
 
-All stored messages and task results are counted, but only pending and dead messages are
-re-encrypted. A published or discarded message keeps its old key until it is pruned. A message that
-a relay has leased is skipped until the next pass.
+All stored messages and task results are counted, but only unfinished messages are re-encrypted:
+those that are pending or dead, or have a delivery that is. Any other message keeps its old key until
+it is pruned. A message that a relay has leased is skipped until the next pass.
 
 Encrypted fields are found by scanning the payload, not by reading its schema. Re-encryption
 therefore works even if the message's event type has been removed.
@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Case, F, Model, Q, TextField, When
+from django.db.models import Case, Exists, F, Model, OuterRef, Q, TextField, When
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
@@ -40,13 +40,16 @@ from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
-from django_outbox.models import OutboxMessage, Status, TaskRun
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
+from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.index_tags import has_stale_tag
 from django_outbox.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
 #: The number of rows read per query in a full scan. It is small because payloads can be large.
 _CHUNK = 200
+#: The most bytes of payloads in one batch, unless one payload is larger. An e-mail can have many megabytes.
+_BATCH_BYTES = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +61,7 @@ class _Row:
     #: None if the payload has no field that is encrypted or should be encrypted.
     payload: Any = field(repr=False)
     index_tag: str
-    status: str
+    is_unfinished: bool
 
 
 class PayloadSource:
@@ -80,12 +83,12 @@ class PayloadSource:
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
         """Try to decrypt sample fields, and yield each key id with whether decryption succeeded.
 
-        The sample starts with the oldest pending or dead messages, and continues until every key in
+        The sample starts with the oldest unfinished messages, and continues until every key in
         ``kids`` has been tried.
         """
         __traceback_hide__ = True
         ring, tried = keyring(), Counter[str]()
-        for position, row in enumerate(_rows(using, _PENDING_OR_DEAD)):
+        for position, row in enumerate(_rows(using, _unfinished(using))):
             if position >= _CHUNK and all(tried[kid] for kid in kids):
                 return
             for member in _own_members(row):
@@ -119,21 +122,26 @@ class PayloadSource:
     def remaining(self, task: Task) -> int:
         """Count the messages that the re-encryption run still has to update.
 
-        These are pending and dead messages that do not use the keyring's primary key. If
+        These are unfinished messages that do not use the keyring's primary key. If
         ``task.index`` is set, messages with an outdated blind index tag are counted too.
         """
-        return sum(not _is_current(row, task) for row in _rows(task.using, _candidates(task)))
+        unfinished = _unfinished(task.using)
+        rows = _rows(task.using, _candidates(task, unfinished), unfinished)
+        return sum(not _is_current(row, task) for row in rows)
 
     def step(self, task: Task, after: Any) -> Step:
         """Re-encrypt the next batch."""
-        batch = _batch(task.using, _candidates(task), after or 0, task.limit)
+        unfinished = _unfinished(task.using)
+        batch, has_more = _batch(
+            task.using, _candidates(task, unfinished), after or 0, task.limit, unfinished
+        )
         outdated = [row.pk for row in batch if not _is_current(row, task)]
         changed, raced, failures = 0, 0, list[UnchangedRow]()
         if outdated and task.dry_run:
             changed = len(outdated)
         elif outdated:
             changed, raced, failures = self._reencrypt(outdated, task)
-        end = batch[-1].pk if len(batch) == task.limit else None
+        end = batch[-1].pk if batch and has_more else None
         return Step(end, changed, raced, tuple(failures))
 
     def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, int, list[UnchangedRow]]:
@@ -210,31 +218,46 @@ def _new_tag(message: OutboxMessage, task: Task) -> str:
 # Reading.
 
 
-def _rows(using: str, which: Q) -> Iterator[_Row]:
+def _rows(using: str, which: Q, unfinished: Q = _PENDING_OR_DEAD) -> Iterator[_Row]:
     after = 0
     while True:
         # Page by primary key, because a server-side cursor does not work through PgBouncer.
-        chunk = _batch(using, which, after, _CHUNK)
+        chunk, has_more = _batch(using, which, after, _CHUNK, unfinished)
         yield from chunk
-        if len(chunk) < _CHUNK:
+        if not chunk or not has_more:
             return
         after = chunk[-1].pk
 
 
-def _batch(using: str, which: Q, after: int, limit: int) -> list[_Row]:
+def _batch(
+    using: str, which: Q, after: int, limit: int, unfinished: Q = _PENDING_OR_DEAD
+) -> tuple[list[_Row], bool]:
+    """Return the next rows, and whether more may follow."""
     if not after and not has_table(OutboxMessage, using):
-        return []  # This database has only the task results.
+        return [], False  # This database has only the task results.
     marked = {each.topic for each in all_event_types() if each.has_personal or each.index_by}
     # The condition is in the SELECT list instead of the WHERE clause, so that each batch is a
     # contiguous range of the primary key index.
     payload = Case(When(_may_be_sealed("payload") | Q(topic__in=marked), then=F("payload")))
-    rows = (
-        OutboxMessage.objects.using(using)
-        .filter(which, pk__gt=after)
-        .order_by("pk")
-        .values_list("pk", "message_id", "topic", "schema_version", payload, "index_tag", "status")
+    rows = OutboxMessage.objects.using(using).filter(which, pk__gt=after).order_by("pk")
+    sizes = list(rows.values_list("pk", "size")[:limit])
+    fitting = len(next(parts_by_size(sizes, _BATCH_BYTES), []))
+    is_unfinished = Case(When(unfinished, then=True), default=False)
+    found = rows.values_list(
+        "pk", "message_id", "topic", "schema_version", payload, "index_tag", is_unfinished
     )
-    return [_Row(*values) for values in rows[:limit]]
+    return [_Row(*values) for values in found[:fitting]], fitting < len(sizes) or fitting == limit
+
+
+def _unfinished(using: str) -> Q:
+    """Return the condition for the messages that a relay or a consumer still has to read."""
+    if not database_for(using).connection.features.supports_expression_defaults:
+        return _PENDING_OR_DEAD  # MongoDB has no deliveries.
+    statuses = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED, DeliveryStatus.DEAD)
+    deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"), status__in=statuses)
+    return (
+        _PENDING_OR_DEAD | Q(Exists(deliveries)) if has_table(Delivery, using) else _PENDING_OR_DEAD
+    )
 
 
 def _may_be_sealed(column: str) -> Q:
@@ -243,19 +266,19 @@ def _may_be_sealed(column: str) -> Q:
     return Q(Contains(Cast(column, TextField()), WRAPPER[1:]))
 
 
-def _candidates(task: Task) -> Q:
+def _candidates(task: Task, unfinished: Q) -> Q:
     """Return the condition for the messages that a re-encryption run inspects.
 
-    These are the pending and dead messages. If ``task.index`` is set, every message with a blind
+    These are the unfinished messages. If ``task.index`` is set, every message with a blind
     index tag is included too, because searches also find published messages.
     """
-    return _PENDING_OR_DEAD | ~Q(index_tag="") if task.index else _PENDING_OR_DEAD
+    return unfinished | ~Q(index_tag="") if task.index else unfinished
 
 
 def _is_current(row: _Row, task: Task) -> bool:
     if task.index and has_stale_tag(row.topic, row.schema_version, row.payload, row.index_tag):
         return False
-    if row.status not in (Status.PENDING, Status.DEAD):
+    if not row.is_unfinished:
         return True
     primary = keyring().primary.kid
     if any(kid != primary for kid in _member_kids(row)):

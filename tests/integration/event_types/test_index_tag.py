@@ -216,10 +216,10 @@ def test_the_census_reads_few_messages_at_a_time_and_payloads_only_where_somethi
         enqueued()
         with transaction.atomic():
             enqueue("a.topic.without.a.type", {"name": "in clear"})
-    # Four batches of messages, one of task results, and one look for each of the two tables.
-    with django_assert_num_queries(7):
+    # Four batches of sizes, three of messages, one of task results, and one look for each of the two tables.
+    with django_assert_num_queries(10):
         assert PayloadSource().census("default").kids == {"2026a": 3}
-    rows = reencryption._batch("default", Q(), 0, 10)
+    rows, _ = reencryption._batch("default", Q(), 0, 10)
     assert [row.payload is None for row in rows] == [False, True] * 3
 
 
