@@ -131,19 +131,25 @@ UPDATE {{table}} {{primary}} SET status = 'done', finished_at = {{now}},
     attempts = coalesce(%s, attempts + 1), {_SETTLED}
 """
 _RETRY: Final = f"""
-UPDATE {{table}} {{primary}} SET available_at = {{later}}, attempts = %s, last_error = %s, {_SETTLED}
+UPDATE {{table}} {{primary}} SET available_at = {{later}}, attempts = %s,
+    last_error = %s, last_cause = %s, {_SETTLED}
 """
 _END: Final = f"""
-UPDATE {{table}} {{primary}} SET status = %s, finished_at = {{now}}, attempts = %s, last_error = %s, {_SETTLED}
+UPDATE {{table}} {{primary}} SET status = %s, finished_at = {{now}}, attempts = %s,
+    last_error = %s, last_cause = %s, {_SETTLED}
 """
 _RELEASE: Final = """
 UPDATE {table} {primary} SET lease_token = NULL, lease_expires_at = NULL
 WHERE {ids} AND lease_token = %s AND NOT is_running
 """
 _UNDO_START: Final = """
-UPDATE {table} {primary} SET is_running = FALSE, attempts = 0, started_at = NULL, last_attempted_at = NULL
-WHERE {ids} AND lease_token = %s
+UPDATE {table} {primary} SET is_running = FALSE, attempts = %s,
+    started_at = CASE WHEN %s THEN started_at END, last_attempted_at = CASE WHEN %s THEN last_attempted_at END
+WHERE {ids} AND lease_token = %s AND is_running
 """
+_LOCK_HELD: Final = (
+    "SELECT id FROM {table} {primary} WHERE {ids} AND lease_token = %s {skip_locked}"
+)
 _EXTEND: Final = (
     "UPDATE {table} {primary} SET lease_expires_at = {later} WHERE {ids} AND lease_token = %s"
 )
@@ -347,6 +353,13 @@ class DeliveryStore(ABC):
         )
         return count == len(deliveries)
 
+    def start_unlocked(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
+        """Start the deliveries like ``start``, but skip locked ones. Return the ids of those that have started.
+
+        A transaction that cancels a delivery, or relies on it for a ``Unique`` key, locks it until it ends.
+        """
+        return self._change_unlocked(START, deliveries, attempt_of(deliveries))
+
     def finish(
         self, deliveries: Sequence[ClaimedDelivery], then_start: ClaimedDelivery | None = None
     ) -> tuple[bool, bool]:
@@ -358,31 +371,53 @@ class DeliveryStore(ABC):
         is_held = self._change(FINISH, deliveries, attempt_of(deliveries)) == len(deliveries)
         if not is_held or then_start is None:
             return is_held, False
-        return True, self._change(START, [then_start], attempt_of([then_start])) == 1
+        return True, bool(self.start_unlocked([then_start]))
 
     def retry(
-        self, delivery: ClaimedDelivery, delay: timedelta, failures: int, reason: str
+        self,
+        delivery: ClaimedDelivery,
+        delay: timedelta,
+        failures: int,
+        reason: str,
+        cause: str = "",
     ) -> bool:
         """Make the delivery due again after the delay. Return False if the lease was lost."""
         seconds = min(max(delay, timedelta(0)), _LONGEST_DELAY).total_seconds()
-        params = (seconds, failures, _storable(reason))
+        params = (seconds, failures, _storable(reason), str(cause))
         return self.database.retrying(lambda: self._change(_RETRY, [delivery], *params)) == 1
 
     def end(
-        self, delivery: ClaimedDelivery, status: DeliveryStatus, attempts: int, reason: str
+        self,
+        delivery: ClaimedDelivery,
+        status: DeliveryStatus,
+        attempts: int,
+        reason: str,
+        cause: str = "",
     ) -> bool:
         """Mark the delivery as dead or discarded. Return False if the lease was lost."""
-        params = (status.value, attempts, _storable(reason))
+        params = (status.value, attempts, _storable(reason), str(cause))
         return self.database.retrying(lambda: self._change(_END, [delivery], *params)) == 1
 
-    def release(self, deliveries: Sequence[ClaimedDelivery]) -> None:
-        """End the lease of those deliveries that have not started, and wake the workers."""
-        if self.database.retrying(lambda: self._change(_RELEASE, deliveries)):
-            self.wake()
+    def release(self, deliveries: Sequence[ClaimedDelivery]) -> list[ClaimedDelivery]:
+        """End the lease of those deliveries that have not started, and wake the workers.
 
-    def undo_start(self, delivery: ClaimedDelivery) -> None:
-        """Take back the first start of a delivery whose handler was not called after all."""
-        self.database.retrying(lambda: self._change(_UNDO_START, [delivery]))
+        Return the deliveries that were skipped because another transaction has locked them.
+        """
+        reached = self._change_unlocked(_RELEASE, deliveries)
+        if reached:
+            self.wake()
+        skipped = [each for each in deliveries if each.id not in reached]
+        held = self.held(skipped) if skipped else ()
+        return [each for each in skipped if each.id in held]
+
+    def undo_start(self, delivery: ClaimedDelivery, *, was_called: bool = False) -> None:
+        """Take back the start of a delivery that has no result, so that no attempt is counted.
+
+        With ``was_called``, its handler may have run, so the delivery can no longer be cancelled.
+        """
+        was_attempted = was_called or delivery.was_attempted
+        params = (delivery.failures, was_attempted, was_attempted)
+        self.database.retrying(lambda: self._change(_UNDO_START, [delivery], *params))
 
     def extend(self, deliveries: Sequence[ClaimedDelivery], seconds: float) -> None:
         """Make the lease of the deliveries end this many seconds from now."""
@@ -412,6 +447,22 @@ class DeliveryStore(ABC):
         with self.database.connection.cursor() as cursor:
             ids, token = [each.id for each in deliveries], deliveries[0].token.hex
             return int(self._on(cursor, sql, ids, *params, after=[token]).rowcount)
+
+    def _change_unlocked(
+        self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any
+    ) -> set[int]:
+        """Run a fenced UPDATE without waiting for locks. Return the ids that had their lease and no lock."""
+        ids, token = [each.id for each in deliveries], [deliveries[0].token.hex]
+
+        def change() -> set[int]:
+            with self._transaction() as cursor:
+                rows = self._on(cursor, _LOCK_HELD, ids, after=token).fetchall()
+                locked = {row_id for (row_id,) in rows}
+                if locked:
+                    self._on(cursor, sql, locked, *params, after=token)
+                return locked
+
+        return self.database.retrying(change)
 
     def _on(
         self,

@@ -194,8 +194,12 @@ UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
 """
 _WAKE: Final = f"""SELECT pg_notify({channel_of("'{table}'::regclass::oid")}, '')"""
 _COUNTED: Final = "WITH changed AS ({} RETURNING 1) SELECT count(*) FROM changed"
+_START_UNLOCKED: Final = START.replace(
+    "{ids} AND lease_token = %s",
+    "id = ANY(ARRAY(SELECT id FROM {table} WHERE {ids} AND lease_token = %s {skip_locked})) RETURNING id",
+)
 _FINISH_AND_START: Final = f"""
-WITH finished AS ({FINISH} RETURNING 1), started AS ({START} RETURNING 1)
+WITH finished AS ({FINISH} RETURNING 1), started AS ({_START_UNLOCKED})
 SELECT (SELECT count(*) FROM finished), (SELECT count(*) FROM started)
 """
 _MESSAGE_AS: Final = {
@@ -237,6 +241,11 @@ class PostgreSQLStore(DeliveryStore):
         statement, params = _COUNTED.format(self._sql(START)), _fenced(deliveries)
         [(count,)] = self.database.retrying(lambda: self._run([statement], params))
         return bool(count == len(deliveries))
+
+    def start_unlocked(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
+        statement, params = self._sql(_START_UNLOCKED), _fenced(deliveries)
+        rows = self.database.retrying(lambda: self._run([statement], params))
+        return {row_id for (row_id,) in rows}
 
     def finish(
         self, deliveries: Sequence[ClaimedDelivery], then_start: ClaimedDelivery | None = None

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import logging
-from argparse import ArgumentParser
-from collections.abc import Iterator, Mapping
+from argparse import ArgumentParser, ArgumentTypeError
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
+from django.conf import settings
 from django.core.management.base import CommandError
 
+from django_outbox.conf import task_backends
+from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.management.output import OutboxCommand
 
 _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
@@ -40,6 +44,29 @@ def console_log(stream: Any, verbosity: int) -> Iterator[None]:
     finally:
         logger.removeHandler(handler)
         logger.setLevel(level)
+
+
+def positive(text: str) -> int:
+    """Parse an argument that must be a whole number above 0."""
+    if not text.isdecimal() or int(text) < 1:
+        raise ArgumentTypeError("must be a number above 0")
+    return int(text)
+
+
+def task_consumer(queues: Sequence[str]) -> Consumer:
+    """Return the consumer that runs Django tasks. Raise ``CommandError`` if no backend has one of the queues."""
+    if not is_registered(TASK_CONSUMER):
+        raise CommandError(
+            "--tasks needs a backend 'django_outbox.django_tasks.OutboxBackend' in the setting TASKS."
+        )
+    declared = [settings.TASKS[alias].get("QUEUES", ["default"]) for alias in task_backends()]
+    known = {queue for each in declared for queue in each}
+    # A backend with an empty list accepts every queue.
+    if all(declared) and (unknown := sorted(set(queues) - known)):
+        raise CommandError(
+            f"No backend in TASKS has the queue {unknown[0]!r}. Known queues: {', '.join(sorted(known))}."
+        )
+    return consumer_named(TASK_CONSUMER)
 
 
 def add_metrics_arguments(parser: ArgumentParser) -> None:

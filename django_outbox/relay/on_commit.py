@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -16,8 +17,13 @@ from django.db import transaction
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
+from django_outbox.deliveries.destinations import routed_consumers
+from django_outbox.deliveries.runners import drain_together, registered_runners
+from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import Stop
+from django_outbox.relay.runner import RelayRunner
 from django_outbox.signals import message_enqueued
 
 
@@ -44,7 +50,7 @@ _thread = _Thread()
 
 
 def _publish(alias: str, ids: tuple[int, int]) -> None:
-    """Publish all due messages if one of the newly enqueued messages is still waiting.
+    """Publish all due messages, and run their deliveries, if one of the newly enqueued messages is still waiting.
 
     ``ids`` contains the first and last row id of the new messages. Nothing is published if each of
     them has already been attempted or cancelled.
@@ -56,6 +62,12 @@ def _publish(alias: str, ids: tuple[int, int]) -> None:
         return
     _thread.is_publishing = True
     try:
-        Relay(database_for(alias)).drain()
+        runners = [RelayRunner(Relay(database_for(alias))), *registered_runners(alias)]
+        if consumers := routed_consumers():
+            workers = DeliveryWorkers(alias, consumers)
+            workers.store_consumers()
+            runners.append(workers)
+        with closing(Stop()) as stop:
+            drain_together(runners, stop)
     finally:
         _thread.is_publishing = False

@@ -1,38 +1,59 @@
-"""``manage.py outbox_consume``: receive events from RabbitMQ or Kafka and call their consumers."""
+"""``manage.py outbox_consume``: run consumers on messages from the database or from a broker."""
 
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from django_outbox.management.arguments import outbox_errors_in_words
+from django.core.management.base import CommandError
+from django.db import connections
+
+from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.deliveries.destinations import database_publishers
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.runners import (
+    Runner,
+    drain_together,
+    registered_runners,
+    run_together,
+)
+from django_outbox.deliveries.workers import DeliveryWorkers, Workers
+from django_outbox.logs import messages_in_words
+from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
     console_log,
     metrics_port,
+    positive,
+    task_consumer,
 )
-from django_outbox.publishers.registry import receiver_for
+from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import LivenessFile
-from django_outbox.relay.process import stop_on_signals, stop_with_parent
+from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
+from django_outbox.relay.runner import RelayRunner
 
 
 class Command(ProcessCommand):
-    """Receives events until SIGTERM or SIGINT, then finishes and acknowledges the current message."""
+    """Runs consumers until SIGTERM or SIGINT, then finishes and acknowledges the current messages."""
 
-    help = "Receives events from RabbitMQ or Kafka and hands them to the consumers of this project."
+    help = (
+        "Runs this project's consumers and Django tasks on deliveries from the database, or with"
+        " --queue on messages from RabbitMQ or Kafka."
+    )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
             "--queue",
             action="append",
-            required=True,
-            help="The queue to receive from. Can be repeated. On Kafka, give exactly one consumer"
-            " group.",
+            help="The broker's queue to receive from. Can be repeated. On Kafka, give exactly one"
+            " consumer group. Without this option, the command runs deliveries from the database.",
         )
         parser.add_argument(
             "--publisher",
@@ -46,11 +67,47 @@ class Command(ProcessCommand):
             default="",
             help="Comma-separated names of the consumers to run. Default: all consumers.",
         )
+        tasks = parser.add_mutually_exclusive_group()
+        tasks.add_argument(
+            "--tasks",
+            nargs="*",
+            metavar="QUEUE",
+            help="Run only Django tasks from the database, and the consumers that --consumers"
+            " names. Name the task queues to use, or none for all queues.",
+        )
+        tasks.add_argument("--no-tasks", action="store_true", help="Do not run Django tasks.")
+        parser.add_argument(
+            "--relay",
+            action="store_true",
+            help="Also run a relay in this process, and the senders of optional apps such as"
+            " webhooks. A small deployment then needs no other process.",
+        )
+        parser.add_argument(
+            "--concurrency",
+            type=positive,
+            default=1,
+            metavar="THREADS",
+            help="How many handlers run at the same time, each in its own thread. Default: 1.",
+        )
+        parser.add_argument(
+            "--max-messages",
+            type=positive,
+            metavar="NUMBER",
+            help="Exit with code 0 after this many messages, so that the process manager starts a"
+            " new process. Failed attempts count too.",
+        )
+        parser.add_argument(
+            "--once", action="store_true", help="Handle the messages that are due, then exit."
+        )
+        parser.add_argument(
+            "--database", choices=list(connections), help="The alias of the outbox's database."
+        )
         parser.add_argument(
             "--prefetch",
             type=int,
             default=100,
-            help="How many messages to fetch in advance, per queue or partition. Default: 100.",
+            help="How many messages to fetch in advance, per queue or partition of a broker."
+            " Default: 100.",
         )
         parser.add_argument(
             "--parent",
@@ -69,26 +126,109 @@ class Command(ProcessCommand):
         )
         add_metrics_arguments(parser)
 
+    @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        wanted = [name.strip() for name in options["consumers"].split(",") if name.strip()]
         parent: int | None = options["parent"]
         with outbox_errors_in_words(), _liveness(options["liveness_file"]) as on_turn:
-            receiver = receiver_for(
-                options["queue"],
-                wanted,
-                options["prefetch"],
-                publisher=options["publisher"],
-                on_turn=on_turn,
-            )
-            names = ", ".join(consumer.name for consumer in receiver.consumers)
-            self.stderr.write(f"Receiving from {receiver.source.name} for {names}.")
+            alias = options["database"] or outbox_alias()
+            workers = _workers(alias, options, on_turn)
+            first = workers.workers[0]
+            names = ", ".join(consumer.name for consumer in first.consumers) or "no consumer"
+            self.stderr.write(f"Receiving from {first.source.name} for {names}.")
             with (
                 console_log(self.stderr, options["verbosity"]),
                 quiet_pika(),
                 metrics_port(options),
                 stop_on_signals() if parent is None else stop_with_parent(parent) as stop,
+                _relay(alias, wanted=options["relay"]) as relay,
             ):
-                receiver.run(stop)
+                others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
+                if relay and isinstance(workers, DeliveryWorkers):
+                    workers.store_consumers()
+                if options["once"]:
+                    self._drain(workers, others, relay, stop)
+                else:
+                    run_together([workers, *others], stop)
+
+    def _drain(
+        self, workers: Workers, others: Sequence[Runner], relay: Relay | None, stop: Stop
+    ) -> None:
+        drain_together([*others, workers], stop)
+        self.stdout.write(f"Attempted {messages_in_words(workers.count)}.")
+        if stop.is_set and not workers.is_spent:
+            raise CommandError(f"Stopped by {stop.reason} before everything was handled.")
+        if relay and (not relay.totals.is_clean or relay.is_any_broker_down):
+            raise CommandError(
+                "Some due messages could not be published. See the log for the reasons."
+            )
+
+
+def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], object]) -> Workers:
+    names = [name.strip() for name in options["consumers"].split(",") if name.strip()]
+    if _uses_database(options):
+        return DeliveryWorkers(
+            alias,
+            _selected(names, options),
+            task_queues=options["tasks"] or (),
+            concurrency=options["concurrency"],
+            max_messages=options["max_messages"],
+            on_turn=on_turn,
+        )
+    if options["tasks"] is not None or options["no_tasks"]:
+        raise CommandError(
+            "--tasks and --no-tasks apply only to the database transport. With a broker, select"
+            " the work with --queue and --consumers."
+        )
+    workers = [
+        receiver_for(
+            options["queue"] or [],
+            names,
+            options["prefetch"],
+            publisher=options["publisher"],
+            on_turn=on_turn,
+        )
+        for _ in range(options["concurrency"])
+    ]
+    return Workers(workers, options["max_messages"])
+
+
+def _uses_database(options: Mapping[str, Any]) -> bool:
+    """Return whether the options select deliveries from the database instead of a broker."""
+    aliases, publisher = database_publishers(), options["publisher"]
+    if not options["queue"]:
+        return publisher in aliases if publisher else bool(aliases)
+    if publisher in aliases:
+        raise CommandError(
+            f"The publisher {publisher!r} uses the database, which has no queues. Remove --queue,"
+            " and select the work with --consumers or --tasks."
+        )
+    return False
+
+
+def _selected(names: Sequence[str], options: Mapping[str, Any]) -> list[Consumer]:
+    chosen = {name: consumer_named(name) for name in names}
+    if options["tasks"] is not None:
+        chosen[TASK_CONSUMER] = task_consumer(options["tasks"])
+    elif not names:
+        chosen = {each.name: each for each in all_consumers()}
+    if options["no_tasks"]:
+        chosen.pop(TASK_CONSUMER, None)
+    if not chosen and not options["relay"]:
+        raise CommandError(
+            "There is no consumer to run. Use @consumer in the consumers.py module of an installed app."
+        )
+    return list(chosen.values())
+
+
+@contextmanager
+def _relay(alias: str, *, wanted: bool) -> Iterator[Relay | None]:
+    if not wanted:
+        yield None
+        return
+    try:
+        yield Relay(database_for(alias))
+    finally:
+        close_publishers()
 
 
 @contextmanager

@@ -1,0 +1,397 @@
+"""The database as a ``Source``: its items are the deliveries that a ``Dispatcher`` claims."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
+from enum import Enum, auto
+from functools import partial
+from itertools import groupby
+from time import monotonic
+from typing import Final
+
+from django.db import Error as DatabaseError
+from django.db import connections
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.delivery import retry_policy
+from django_outbox.databases import compat
+from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Dispatcher
+from django_outbox.deliveries.runners import start_thread
+from django_outbox.deliveries.store import ClaimedDelivery
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.logs import class_name
+from django_outbox.messages import Message
+from django_outbox.models import DeliveryStatus
+from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
+
+__all__ = ["DatabaseSource", "Running", "running_delivery"]
+
+#: Deliveries that have not started this many seconds after their claim are released to other workers.
+LONGEST_HOLD: Final = 0.5
+#: The seconds between two checks of the leases by the background thread.
+_KEEPER_INTERVAL: Final = 0.25
+
+
+class _State(Enum):
+    CLAIMED = auto()
+    STARTING = auto()
+    """The start has been written, but it is unknown whether it was committed."""
+    STARTED = auto()
+    """The start is committed, and the handler has not been called yet."""
+    RUNNING = auto()
+    DONE = auto()
+    """The delivery was settled in the transaction of its handler."""
+    LOST = auto()
+
+
+@dataclass(slots=True, eq=False)
+class _Held:
+    """A claimed delivery and what this worker has done with it."""
+
+    delivery: ClaimedDelivery
+    state: _State = _State.CLAIMED
+    needs_undo: bool = False
+    """Whether a start may be stored that has to be taken back if the delivery is released."""
+    was_called: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Running:
+    """The delivery whose handler this thread is running."""
+
+    delivery: ClaimedDelivery
+    claimed: float
+    """The monotonic time just before its claim."""
+
+
+_running: ContextVar[Running | None] = ContextVar("django_outbox_delivery", default=None)
+
+
+def running_delivery(message: Message) -> Running | None:
+    """Return the delivery for which this thread is handling the message, or None if there is none."""
+    running = _running.get()
+    own = running and running.delivery.message
+    return running if own and own.id == message.id else None
+
+
+class DatabaseSource(Source):
+    """Receives deliveries from the database for one thread.
+
+    Each ``fetch()`` is one claim of one consumer's deliveries. While a handler runs, a background thread extends
+    its lease and releases the deliveries that wait behind it.
+    """
+
+    transport = "database"
+    fetch_size = MOST_ROWS
+    timeout_advice = (
+        "That is more than OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT'] ({:g} s), after which its lease is no longer"
+        " extended and another worker may take the delivery. Make the handler faster, or raise that setting."
+    )
+
+    def __init__(
+        self, dispatcher: Dispatcher, *, skipping: Callable[[], Collection[str]] = frozenset
+    ) -> None:
+        """Create a source. Whoever created the dispatcher must close it.
+
+        :param dispatcher: Claims the deliveries. The sources of several threads can share one.
+        :param skipping: Returns the names of the consumers whose deliveries must not be fetched now.
+        """
+        self._dispatcher, self._store = dispatcher, dispatcher.store
+        self._database = dispatcher.store.database
+        self._skipping = skipping
+        self.name = f"the database {self._database.alias!r}"
+        settings = outbox_settings()
+        self._lease = settings.lease.total_seconds()
+        self._longest_call = settings.consumers.consumer_timeout.total_seconds()
+        self._lock = threading.Lock()
+        """Guards the four attributes below against the background thread. No query runs under it."""
+        self._claim: Claim | None = None
+        self._held: dict[_Held, None] = {}
+        """The deliveries of the claim that are neither settled nor lost, in order."""
+        self._to_release: list[_Held] = []
+        self._extended = 0.0
+        self._called = 0.0
+        """The monotonic time at which the latest handler was called."""
+        self._has_worked = False
+        self._settles_with_effect = False
+        self._keeper: threading.Thread | None = None
+        self._closing = threading.Event()
+
+    @property
+    def busy_with(self) -> tuple[str, float] | None:
+        """Return the consumer whose handler is running and for how many seconds. Any thread may ask."""
+        claim = self._claim
+        if claim is None or not self._held or self._called < claim.began:
+            return None
+        return claim.consumer.name, monotonic() - self._called
+
+    def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
+        """Claim deliveries of the consumer whose turn it is."""
+        skip = self._skipping()
+        if len(skip) == len(self._dispatcher.consumers):
+            self._closing.wait(timeout)
+            return []
+        with self._errors_as_outages():
+            self._release_lost()
+            if self._held:  # Their results could not be written. The worker is repeating that.
+                self._closing.wait(timeout)
+                return []
+            if self._has_worked:
+                self._has_worked = False
+                self._database.refresh_connection()
+                self._dispatcher.ring()
+            claim = self._dispatcher.claim(limit, timeout, skip)
+            if claim is None:
+                return []
+            self._settles_with_effect = self._store.can_settle_with_effect
+        held = [_Held(each) for each in claim.deliveries]
+        with self._lock:
+            self._claim, self._held, self._extended = claim, dict.fromkeys(held), claim.began
+        self._has_worked = True
+        self._start_keeper()
+        keys = [each.ordering_key for each in claim.deliveries if each.ordering_key is not None]
+        has_successors = len(set(keys)) < len(keys)
+        return [
+            Incoming(
+                message=each.delivery.message,
+                handle=each,
+                queue=claim.consumer.name,
+                consumer=claim.consumer.name,
+                failures=each.delivery.failures,
+                crashed=each.delivery.was_interrupted,
+                ordering_key=each.delivery.ordering_key if has_successors else None,
+                retries_durably=True,
+            )
+            for each in held
+        ]
+
+    def decode(self, item: Incoming) -> Message:
+        """Return the message that was read with the claim."""
+        if item.message is None:
+            raise MalformedMessage("message", "is no longer in the outbox")
+        return item.message
+
+    def is_lost(self, item: Incoming) -> bool:
+        """Return whether the delivery was released, cancelled or taken over by another worker."""
+        return item.handle.state is _State.LOST
+
+    def waits_for_database(self, alias: str) -> bool:
+        """Return False for a consumer's other database, whose outage must not delay other consumers."""
+        return alias == self._database.alias
+
+    def start(self, items: Sequence[Incoming]) -> None:
+        """Commit that the handler starts, unless the previous handler's transaction has done so."""
+        held: list[_Held] = [each.handle for each in items]
+        now = monotonic()
+        with self._lock:
+            claim = self._claim
+            # A priority or another consumer may be waiting, so a claim that has become slow is cut short.
+            if claim and claim.began < self._called and now > claim.began + LONGEST_HOLD:
+                self._lose([each for each in self._held if each.state is _State.CLAIMED])
+            new = [each for each in held if each.state in (_State.CLAIMED, _State.STARTING)]
+            for each in new:
+                each.state, each.needs_undo = _State.STARTING, True
+        if new:
+            with self._errors_as_outages():
+                started = self._store.start_unlocked([each.delivery for each in new])
+            with self._lock:
+                self._lose([each for each in new if each.delivery.id not in started])
+        self._called = now
+        for each in held:
+            if each.state is not _State.LOST:
+                each.state, each.was_called = _State.RUNNING, True
+        _running.set(Running(held[0].delivery, claim.began) if claim and len(held) == 1 else None)
+
+    def record_duration(self, seconds: float, messages: int) -> None:
+        """Note the handler's time, which decides the size of the next claim and whose turn it is."""
+        _running.set(None)
+        if self._claim:
+            self._dispatcher.paces[self._claim.consumer.name].record(seconds, messages)
+
+    def ack_in_transaction(self, items: Sequence[Incoming], using: str) -> bool:
+        """Mark the deliveries as done in the handler's transaction, if that is in the same database."""
+        if using != self._database.alias or not self._settles_with_effect:
+            return True
+        held: list[_Held] = [each.handle for each in items]
+        connection = self._database.connection
+        if compat.in_nested_block(connection):  # It is a test, whose transaction never commits.
+            return True
+        # An on_commit callback of the handler could kill the process, and the next delivery would be blamed.
+        following = self._take_following() if compat.commit_callbacks(connection) <= 1 else None
+        is_held, is_started = self._store.finish(
+            [each.delivery for each in held], following and following.delivery
+        )
+        if is_held:
+            started = following if is_started else None
+            connection.on_commit(partial(self._note_commit, held, started))
+        elif len(held) == 1:
+            with self._lock:
+                self._lose(held)
+        return is_held
+
+    def _take_following(self) -> _Held | None:
+        """Return the next delivery if the current transaction can start it, which saves a commit."""
+        claim = self._claim
+        if claim is None or claim.consumer.batch or monotonic() > claim.began + LONGEST_HOLD:
+            return None
+        # If the process is killed between two handlers, the second one loses an attempt.
+        if retry_policy(claim.consumer).max_attempts == 1:
+            return None
+        with self._lock:
+            held = iter(self._held)
+            next(held, None)
+            following = next(held, None)
+            if following is None or following.state is not _State.CLAIMED:
+                return None
+            if following.delivery.was_attempted:
+                return None
+            following.state, following.needs_undo = _State.STARTING, True
+            return following
+
+    def _note_commit(self, done: Sequence[_Held], started: _Held | None) -> None:
+        for each in done:
+            each.state = _State.DONE
+        if started and started.state is _State.STARTING:
+            started.state = _State.STARTED
+
+    def ack(self, item: Incoming) -> None:
+        """Mark the delivery as done, unless its handler's transaction has done so."""
+        held: _Held = item.handle
+        is_held = True
+        if held.state is not _State.DONE:
+            with self._errors_as_outages():
+                is_held, _ = self._database.retrying(lambda: self._store.finish([held.delivery]))
+        self._settled(held, blocks=not is_held)
+
+    def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
+        """Make the delivery due again after the delay. Its successors stay blocked."""
+        with self._errors_as_outages():
+            self._store.retry(item.handle.delivery, delay, failures, item.reason, item.cause)
+        self._settled(item.handle, blocks=True)
+
+    def dead_letter(self, item: Incoming, reason: str) -> None:
+        """Mark the delivery as dead."""
+        held: _Held = item.handle
+        delivery = held.delivery
+        attempts = delivery.failures + (held.was_called or not delivery.was_interrupted)
+        with self._errors_as_outages():
+            is_held = self._store.end(delivery, DeliveryStatus.DEAD, attempts, reason, item.cause)
+        self._settled(held, blocks=delivery.blocks_when_dead or not is_held)
+
+    def release(self, items: Sequence[Incoming]) -> None:
+        """Give the deliveries back without counting an attempt."""
+        with self._lock:
+            self._lose([each.handle for each in items])
+        with self._errors_as_outages():
+            self._release_lost()
+
+    def close(self) -> None:
+        """Release what is still held and end the background thread. The source can be used again."""
+        self._closing.set()
+        if self._keeper is not None:
+            self._keeper.join()
+        self._keeper = None
+        self._closing.clear()
+        self._lose(list(self._held))
+        with suppress(SourceUnavailable), self._errors_as_outages():
+            self._release_lost()
+        self._to_release.clear()  # Their leases run out.
+
+    def _settled(self, held: _Held, *, blocks: bool) -> None:
+        with self._lock:
+            self._held.pop(held, None)
+            if blocks:
+                self._lose(self._successors([held]))
+
+    def _successors(self, held: Sequence[_Held]) -> list[_Held]:
+        first: dict[int | None, int] = {}
+        for each in reversed(held):
+            first[each.delivery.ordering_key] = each.delivery.id
+        first.pop(None, None)
+        return [
+            each
+            for each in (self._held if first else ())
+            if each.delivery.id > first.get(each.delivery.ordering_key, each.delivery.id)
+        ]
+
+    def _lose(self, held: Sequence[_Held]) -> None:
+        """Mark the deliveries and their successors for release. The caller holds the lock."""
+        for each in (*held, *self._successors(held)):
+            if each in self._held and each.state is not _State.DONE:
+                del self._held[each]
+                each.state = _State.LOST
+                self._to_release.append(each)
+
+    def _release_lost(self) -> None:
+        """Release the lost deliveries. Those that are locked or meet an error are kept for the next call."""
+        if not self._to_release:
+            return
+        with self._lock:
+            left, self._to_release = dict.fromkeys(self._to_release), []
+        try:
+            for _, same_lease in groupby(list(left), key=lambda each: each.delivery.token):
+                held = list(same_lease)
+                stored = self._store.held([each.delivery for each in held])
+                for each in held:
+                    if each.needs_undo and each.delivery.id in stored:
+                        self._store.undo_start(each.delivery, was_called=each.was_called)
+                locked = self._store.release([each.delivery for each in held])
+                for each in held:
+                    if each.delivery not in locked:
+                        del left[each]
+        finally:
+            with self._lock:
+                self._to_release += left
+        self._dispatcher.ring()
+
+    def _start_keeper(self) -> None:
+        # Another thread could not see the rows of an open transaction, such as that of a test.
+        if self._keeper is None and not self._database.is_in_transaction:
+            self._keeper = start_thread(self._keep_leases, "outbox lease")
+
+    def _keep_leases(self) -> None:
+        self._database.notice_lost_server()
+        while not self._closing.wait(min(_KEEPER_INTERVAL, self._lease / 6)):
+            try:
+                self._keep_lease()
+            except DatabaseError:  # The worker's own statements report the outage.
+                connections.close_all()
+
+    def _keep_lease(self) -> None:
+        """Release the deliveries that wait behind a slow handler, and extend the lease of the others."""
+        now = monotonic()
+        with self._lock:
+            claim = self._claim
+            if claim and now > claim.began + LONGEST_HOLD and claim.began < self._called:
+                self._lose([each for each in self._held if each.state is _State.CLAIMED])
+            held = [each.delivery for each in self._held]
+            is_due = now > self._extended + self._lease / 3
+        self._release_lost()
+        if claim and held and is_due and now < max(claim.began, self._called) + self._longest_call:
+            self._store.extend(held, self._lease)
+            with self._lock:
+                self._extended = max(self._extended, now)
+        if not held:
+            connections.close_all()
+
+    @contextmanager
+    def _errors_as_outages(self) -> Iterator[None]:
+        try:
+            yield
+        except DatabaseError as error:
+            if is_unmigrated(error):
+                raise SourceMisconfigured(
+                    f"The tables for deliveries do not exist in {self.name}. Run migrate."
+                ) from error
+            if not is_transient(error):
+                raise
+            if not self._database.is_in_transaction:
+                self._database.connection.close()
+            cause = class_name(error.__cause__ or error)
+            raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error

@@ -1,0 +1,211 @@
+"""What consumers can expect of the database transport, on every database."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import transaction
+from django.utils import timezone
+
+from django_outbox import Cancellation, Replace, Unique, cancel
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.dispatch import Pace
+from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.exceptions import PostponeMessage, RejectMessage
+from django_outbox.models import Delivery, Destination, OutboxMessage, ProcessedMessage
+from django_outbox.relay.loop import Relay
+from tests.conftest import EVERY_DATABASE
+from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
+
+pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture(autouse=True)
+def transport(database, outbox_settings, monkeypatch):
+    outbox_settings(**SETTINGS)
+    monkeypatch.setattr(Pace, "rows", 10)  # whatever the speed of the machine
+    with isolated_registry():
+        yield
+
+
+def ledger(failing=(), error=ValueError, **options):
+    """Declare a consumer that books each message, and then raises if its number is in ``failing``."""
+
+    @consumer("order.#", name="ledger", **{"retry": [HOUR, HOUR], **options})
+    def handle(received):
+        for message in received if options.get("batch") else [received]:
+            book(message)
+            if message.payload["n"] in failing:
+                raise error
+
+
+def fan_out():
+    store_consumers()
+    Relay().drain()
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": "seen"}, {"batch": 2}])
+def test_each_delivery_is_handled_once_and_recorded_in_the_inbox(options):
+    ledger(**options)
+    send(1, 2, 3)
+    consume()
+    assert states() == [("done", 1)] * 3
+    assert ProcessedMessage.objects.filter(consumer="ledger").count() == 3
+    changes.reset(Delivery.objects.using("default"))
+    consume()
+    assert booked() == [1, 2, 3]
+    assert states() == [("done", 1)] * 3
+
+
+def test_a_failing_consumer_retries_and_dies_without_delaying_another():
+    ledger(failing={1})
+    consumer("order.#", name="mail")(lambda message: book(message, "mail"))
+    send(1, 2, aggregate="a")
+    consume()
+    assert (booked(), booked("mail")) == ([], [1, 2])
+    assert states() == [("pending", 1), ("blocked", 0)]
+    first = Delivery.objects.get(status="pending")
+    assert first.last_error == "ValueError"
+    assert first.available_at > timezone.now() + HOUR * 0.9
+    assert Delivery.objects.get(status="blocked").started_at is None
+    for _ in range(2):
+        make_due()
+        consume()
+    assert states() == [("dead", 3), ("done", 1)]
+    assert booked() == [2]
+
+
+def test_a_rejected_delivery_is_dead_after_one_attempt():
+    ledger(failing={1}, error=RejectMessage("no such order"))
+    send(1, 2)
+    consume()
+    assert states() == [("dead", 1), ("done", 1)]
+    assert Delivery.objects.dead().get().last_error == "no such order"
+
+
+def test_a_postponed_delivery_waits_for_its_delay_and_counts_no_attempt():
+    ledger(failing={1}, error=PostponeMessage(timedelta(days=1), "closed"))
+    send(1)
+    for _ in range(4):
+        make_due()
+        consume()
+    assert states() == [("pending", 0)]
+    assert Delivery.objects.get().available_at > timezone.now() + 23 * HOUR
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 10}])
+@pytest.mark.parametrize(
+    ("topic", "error", "expected"),
+    [
+        ("order.placed", ValueError, [1]),
+        ("order.placed", RejectMessage("no"), [1, 3]),
+        ("order.blocking", RejectMessage("no"), [1]),
+    ],
+)
+def test_a_failure_stops_the_rest_of_its_aggregate_only(options, topic, error, expected):
+    failing = {2}
+    ledger(failing, error, **options)
+    send(1, 2, 3, topic=topic, aggregate="a")
+    send(11, 12, aggregate="b")
+    consume()
+    assert [n for n in booked() if n < 10] == expected
+    assert [n for n in booked() if n > 10] == [11, 12]
+    assert not Delivery.objects.exclude(lease_token=None).exists()
+    assert states()[2][1] == (3 in expected)
+    failing.clear()
+    changes.requeue(Delivery.objects.using("default"))
+    make_due()
+    consume()
+    assert [n for n in booked() if n < 10] == [*expected, *sorted({2, 3} - set(expected))]
+
+
+def test_a_batch_takes_the_messages_of_one_aggregate_in_order():
+    batches = []
+    consumer("order.#", name="ledger", batch=3)(
+        lambda messages: batches.append([each.payload["n"] for each in messages])
+    )
+    send(1, 2, 3, 4, aggregate="a")
+    consume()
+    assert batches == [[1, 2, 3], [4]]
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 10}])
+def test_the_effect_is_rolled_back_if_another_worker_has_taken_over(options, monkeypatch):
+    def start_and_lose(source, items, start=DatabaseSource.start):
+        start(source, items)
+        Delivery.objects.update(lease_token="0" * 32)
+
+    monkeypatch.setattr(DatabaseSource, "start", start_and_lose)
+    ledger(**options)
+    send(1, 2)
+    consume()
+    assert booked() == []
+    assert Delivery.objects.open().count() == 2
+    assert not ProcessedMessage.objects.exists()
+
+
+def test_a_topic_that_only_newer_code_handles_is_kept_for_that_code():
+    consumer("order.placed", name="ledger", max_attempts=5)(book)
+    store_consumers()
+    Destination.objects.update(patterns=["order.paid", "order.placed"])
+    send(1, topic="order.paid")
+    consume("--max-messages", "1")
+    assert (booked(), states()) == ([], [("pending", 1)])
+
+
+def test_a_delivery_without_its_message_is_dead():
+    ledger()
+    send(1)
+    fan_out()
+    OutboxMessage.objects.all().delete()
+    consume()
+    assert [status for status, _ in states()] == ["dead"]
+
+
+def test_a_message_can_be_cancelled_until_its_first_delivery_starts():
+    ledger(failing={3})
+    first, _, third = send(1, 2, 3, aggregate="a")
+    fan_out()
+    assert cancel(first) is Cancellation.CANCELLED
+    consume()
+    assert booked() == [2]
+    assert cancel(third) is Cancellation.TOO_LATE
+
+
+def test_a_claimed_delivery_that_is_cancelled_does_not_run():
+    @consumer("order.#", name="ledger")
+    def handle(message):
+        book(message)
+        if message.payload["n"] == 1:
+            results.append(cancel(second))
+
+    results = []
+    _, second, _ = send(1, 2, 3, aggregate="a")
+    consume()
+    assert results == [Cancellation.CANCELLED]
+    assert booked() == [1, 3]
+
+
+@pytest.mark.parametrize(("key", "expected"), [(Replace("k"), [2]), (Unique("k"), [1])])
+def test_a_key_applies_to_a_message_that_is_fanned_out(key, expected):
+    ledger()
+    send(1, key=key)
+    fan_out()
+    send(2, key=key)
+    consume()
+    assert booked() == expected
+    send(3, key=key)
+    consume()
+    assert booked() == [*expected, 3]
+
+
+def test_deliveries_run_inside_the_transaction_of_a_test():
+    ledger(failing={2})
+    with transaction.atomic():
+        send(1, 2, 3)
+        consume()
+        assert states() == [("done", 1), ("pending", 1), ("done", 1)]
