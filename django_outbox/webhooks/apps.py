@@ -18,5 +18,7 @@ class WebhooksConfig(AppConfig):
         """Register the system checks."""
         # This import needs the models to be loaded.
         from django_outbox.webhooks import checks
+        from django_outbox.webhooks.outgoing import installation as outgoing
 
         checks.register()
+        outgoing.install(self)

@@ -23,6 +23,7 @@ from django_outbox.conf import (
     text,
     whole,
 )
+from django_outbox.webhooks.outgoing.addresses import AddressPolicy
 
 _HOUR: Final = 3600
 #: The example schedule of the Standard Webhooks specification, which covers three days.
@@ -49,6 +50,11 @@ class WebhookSettings:
     proxy: str | None = field(default=None, repr=False)
     ca_file: str | None = None
     user_agent: str = "django-outbox-webhooks"
+
+    @property
+    def address_policy(self) -> AddressPolicy:
+        """The rule for the URLs and addresses of endpoints."""
+        return AddressPolicy(self.allow_http, self.allowed_networks, self.denied_networks)
 
 
 def webhook_settings() -> WebhookSettings:

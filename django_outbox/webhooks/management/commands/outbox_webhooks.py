@@ -1,0 +1,61 @@
+"""``manage.py outbox_webhooks``: send webhooks to their endpoints."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+from django.db import connections
+
+from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
+from django_outbox.management.process import (
+    ProcessCommand,
+    add_metrics_arguments,
+    console_log,
+    metrics_port,
+)
+from django_outbox.relay.health import LivenessFile
+from django_outbox.relay.process import stop_on_signals
+
+
+class Command(ProcessCommand):
+    """Sends until SIGTERM or SIGINT, and then waits for the requests in flight."""
+
+    help = (
+        "Sends webhooks to their endpoints until it receives SIGTERM or SIGINT. You can run any number"
+        " of senders at the same time."
+    )
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument(
+            "--once", action="store_true", help="Send the webhooks that are due, then exit."
+        )
+        parser.add_argument(
+            "--database", choices=list(connections), help="The alias of the outbox's database."
+        )
+        parser.add_argument(
+            "--liveness-file",
+            type=Path,
+            metavar="PATH",
+            help="A file that is updated while the command runs, and deleted when it stops.",
+        )
+        add_metrics_arguments(parser)
+
+    @database_errors_in_words()
+    def handle(self, *args: Any, **options: Any) -> None:
+        with outbox_errors_in_words(), ExitStack() as stack:
+            # This import fails with an explanation if aiohttp is missing.
+            from django_outbox.webhooks.outgoing.sender import Sender
+
+            path = options["liveness_file"]
+            alive = stack.enter_context(closing(LivenessFile(path))) if path else lambda: None
+            sender = Sender(options["database"], on_turn=alive)
+            stack.enter_context(console_log(self.stderr, options["verbosity"]))
+            stack.enter_context(metrics_port(options))
+            if options["verbosity"] and not options["once"]:
+                self.stderr.write("Sending webhooks.", style_func=str)
+            sender.run(stack.enter_context(stop_on_signals()), until_empty=options["once"])
+        if options["verbosity"]:
+            self.stdout.write(f"Requests made: {sender.sent:,}.")

@@ -1,0 +1,91 @@
+"""Write the attempt log. A sender writes a row for every request, so this bypasses the model."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any, Final
+from uuid import UUID
+
+from django.db.backends.utils import CursorWrapper
+
+from django_outbox.databases import Database
+from django_outbox.databases.clock import as_stored
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.messages import Message
+from django_outbox.webhooks.outgoing.models import Attempt
+from django_outbox.webhooks.outgoing.policy import Result
+
+_INSERT: Final = """
+INSERT INTO {} (endpoint_id, message_id, topic, number, duration, status_code, error, response, started_at)
+"""
+# psycopg needs longer for thousands of parameters than for one JSON text.
+_FROM_JSON: Final = """
+SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::smallint, (value->>4)::float8,
+    (value->>5)::smallint, value->>6, value->>7, to_timestamp((value->>8)::float8)
+FROM jsonb_array_elements(%s::jsonb)
+"""
+_VALUES: Final = "VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)"
+
+
+@dataclass(slots=True)
+class AttemptRecord:
+    """One request, as the signal ``webhooks_attempted`` reports it."""
+
+    endpoint_id: int
+    message_id: UUID
+    topic: str
+    number: int
+    """The number of the attempt, starting at 1."""
+    started_at: float
+    """A Unix time."""
+    duration: float
+    status_code: int | None
+    error: str
+    """The class of the error, or an empty string for a success."""
+    response: bytes = field(repr=False)
+    """The first ``RESPONSE_BYTES`` bytes of the answer."""
+
+    @classmethod
+    def of(cls, endpoint_id: int, message: Message, number: int, result: Result) -> AttemptRecord:
+        """Return the record of a request's result."""
+        timing = result.started_at, result.duration
+        outcome = result.status, str(result.error or ""), result.response
+        return cls(endpoint_id, message.id, message.topic, number, *timing, *outcome)
+
+
+def log_attempts(
+    database: Database, cursor: CursorWrapper, attempts: Sequence[AttemptRecord]
+) -> None:
+    """Insert a row for each attempt."""
+    connection = database.connection
+    insert = _INSERT.format(database.quote(Attempt._meta.db_table))
+    rows: list[list[Any]] = [
+        [
+            *(each.endpoint_id, each.message_id.hex, each.topic, each.number, each.duration),
+            *(each.status_code, each.error),
+            _encrypted(each.response, database) if each.response else None,
+            each.started_at,
+        ]
+        for each in attempts
+    ]
+    if database.vendor == "postgresql":
+        cursor.execute(insert + _FROM_JSON, [json.dumps(rows)])
+        return
+    for row in rows:
+        moment = as_stored(datetime.fromtimestamp(row[-1], UTC), connection)
+        row[-1] = moment.isoformat(" ")
+    cursor.executemany(insert + _VALUES, rows)
+
+
+def _encrypted(response: bytes, database: Database) -> Any:
+    """Return the stored form of a response, or None if no key is available: the result matters more."""
+    __traceback_hide__ = True
+    column = Attempt._meta.get_field("response")
+    text = response.decode(errors="replace").replace("\x00", "\ufffd")
+    try:
+        return column.get_db_prep_value(text, database.connection)
+    except EncryptionError:
+        return None

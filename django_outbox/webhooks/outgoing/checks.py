@@ -1,0 +1,111 @@
+"""The system checks of outgoing webhooks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings as django_settings
+from django.core import checks
+from django.db import connections, router
+
+from django_outbox import conf
+from django_outbox.databases import outbox_alias
+from django_outbox.models import Delivery
+from django_outbox.routing import Kind
+from django_outbox.webhooks.conf import settings_problems, webhook_settings
+from django_outbox.webhooks.outgoing.declarations import TENANT, declared_owners, webhook_topics
+from django_outbox.webhooks.outgoing.health_events import TOPICS
+from django_outbox.webhooks.outgoing.models import Endpoint
+from django_outbox.webhooks.outgoing.publisher import BACKEND, webhook_publishers
+
+
+def register() -> None:
+    """Register the checks with Django."""
+    checks.register(check_sending, "django_outbox")
+    checks.register(check_address_policy, "django_outbox", deploy=True)
+
+
+def check_sending(**kwargs: Any) -> list[checks.CheckMessage]:
+    """Check that events which have opted in to webhooks can reach their endpoints."""
+    if conf.settings_problems() or settings_problems():
+        return []
+    return [*_declarations(), *(_sending() if webhook_publishers() else ())]
+
+
+def check_address_policy(**kwargs: Any) -> list[checks.CheckMessage]:
+    """Warn of settings that are meant for development, because they let customers reach private addresses."""
+    if conf.settings_problems() or settings_problems() or not webhook_publishers():
+        return []
+    settings = webhook_settings()
+    sensitive = ("127.0.0.1", "::1", "169.254.169.254")
+    if not (settings.allow_http or any(map(settings.address_policy.allows, sensitive))):
+        return []
+    return [
+        checks.Warning(
+            "OUTBOX_WEBHOOKS lets endpoints use plain HTTP, loopback addresses or the metadata service.",
+            hint="In production, leave out ALLOW_HTTP, and list only the networks of real receivers in"
+            " ALLOWED_NETWORKS.",
+            id="django_outbox_webhooks.W003",
+        )
+    ]
+
+
+def _declarations() -> Iterator[checks.CheckMessage]:
+    routes, publishers = conf.outbox_settings().routes, set(webhook_publishers())
+    for topic in webhook_topics():
+        route = routes.route_for(topic)
+        if route is None or route.kind is not Kind.EVENT or publishers.isdisjoint(route.publishers):
+            yield checks.Warning(
+                f"The event type {topic!r} has opted in to webhooks, but no relay passes it to the webhook"
+                " publisher, so no endpoint receives it.",
+                hint=f"Add a publisher with the backend {BACKEND!r} to OUTBOX['PUBLISHERS'], and name it in"
+                " the topic's route.",
+                id="django_outbox_webhooks.W001",
+            )
+    if TENANT in declared_owners() and not getattr(django_settings, "OUTBOX_TENANTS", None):
+        yield checks.Error(
+            "An event type has @webhook_event(owner=TENANT), but OUTBOX_TENANTS is not set, so its events"
+            " have no owner.",
+            hint="Set OUTBOX_TENANTS, or name a field of the payload as the owner.",
+            id="django_outbox_webhooks.E003",
+        )
+
+
+def _sending() -> Iterator[checks.CheckMessage]:
+    settings, alias = webhook_settings(), outbox_alias()
+    if find_spec("aiohttp") is None:
+        yield checks.Warning(
+            "A webhook publisher is configured, but aiohttp is not installed, so this environment cannot send"
+            " webhooks.",
+            hint="pip install 'django-transactional-outbox[webhooks]'",
+            id="django_outbox_webhooks.W004",
+        )
+    if alias in connections and (
+        connections[alias].vendor == "mongodb"
+        or router.allow_migrate_model(alias, Endpoint)
+        != router.allow_migrate_model(alias, Delivery)
+    ):
+        yield checks.Error(
+            f"The tables of outgoing webhooks must be beside the outbox in the database {alias!r}, which must"
+            " be PostgreSQL, MySQL, MariaDB or SQLite.",
+            hint="Route the app django_outbox_webhooks like django_outbox. With django-tenants, list both in"
+            " SHARED_APPS or both in TENANT_APPS.",
+            id="django_outbox_webhooks.E004",
+        )
+    if settings.ca_file is not None and not Path(settings.ca_file).is_file():
+        yield checks.Warning(
+            f"OUTBOX_WEBHOOKS['CA_FILE'] is {settings.ca_file!r}, which is not a file.",
+            hint="Give the path of a PEM file, or leave the key out.",
+            id="django_outbox_webhooks.W005",
+        )
+    routes = conf.outbox_settings().routes
+    if settings.health_events and not all(map(routes.route_for, TOPICS.values())):
+        yield checks.Warning(
+            "No route matches 'webhook-endpoint.*', so the events about failing, disabled and recovered"
+            " endpoints cannot be enqueued.",
+            hint="Add a route to OUTBOX['ROUTES'], or set OUTBOX_WEBHOOKS['HEALTH_EVENTS'] to False.",
+            id="django_outbox_webhooks.W002",
+        )

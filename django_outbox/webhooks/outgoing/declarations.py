@@ -1,0 +1,105 @@
+"""The event types that have opted in to webhooks, and the owner that each of their events names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from typing import Any, Final, TypeVar
+
+from django_outbox.event_types.registry import InvalidEventType, all_event_types
+from django_outbox.event_types.schemas import member_at
+from django_outbox.messages import Message
+from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS
+
+Definition = TypeVar("Definition", bound=type[Any])
+
+
+class Owner(Enum):
+    """An owner that is not named by a value in the payload."""
+
+    TENANT = "tenant"
+
+
+#: The owner of events and endpoints that belong to the active tenant as a whole.
+TENANT: Final = Owner.TENANT
+
+_declared: dict[tuple[str, int], str | Owner] = {}
+
+
+def webhook_event(*, owner: str | Owner) -> Callable[[Definition], Definition]:
+    """Return a class decorator that lets an event type be sent to webhook endpoints.
+
+    Write it above ``@event_type``. Each version of a topic has to opt in by itself.
+
+    :param owner: The JSON pointer of the field that names the event's owner, such as ``"/account_id"``. The
+        event reaches only that owner's endpoints. The field must hold a string, a UUID or an integer, and cannot
+        be a personal field. With ``TENANT``, the owner is the tenant that was active at ``enqueue()``.
+    :returns: A decorator that returns the class unchanged.
+    :raises InvalidEventType: If ``owner`` does not point to such a field.
+    :raises TypeError: If the class is not registered with ``@event_type``.
+    """
+
+    def declare(definition: Definition) -> Definition:
+        registered = [each for each in all_event_types() if each.definition is definition]
+        if not registered:
+            raise TypeError(
+                f"{definition.__qualname__} is not an event type. Write @webhook_event above @event_type."
+            )
+        for each in registered:
+            fields, problem = each.sensitive_fields, ""
+            if each.topic.split(".")[0] in (DJANGO_TASKS, CELERY_TASKS):
+                problem = "a task message cannot be sent as a webhook."
+            elif owner is TENANT:
+                pass
+            elif not (isinstance(owner, str) and owner.startswith("/") and fields.describe(owner)):
+                problem = (
+                    f"owner={owner!r} does not point to a field in the schema. Use a JSON pointer such as"
+                    " '/account_id', or TENANT."
+                )
+            elif fields.protect(owner):
+                problem = (
+                    f"owner={owner!r} is a personal field, but the relay has to read the owner in"
+                    " plaintext. Use a field that contains no personal data."
+                )
+            if problem:
+                raise InvalidEventType(each.topic, each.version, problem)
+            _declared[each.topic, each.version] = owner
+        return definition
+
+    return declare
+
+
+def declared_events() -> set[tuple[str, int]]:
+    """Return the topic and the version of each event type that has opted in."""
+    return set(_declared)
+
+
+def declared_owners() -> set[str | Owner]:
+    """Return the ``owner`` arguments of all event types that have opted in."""
+    return set(_declared.values())
+
+
+def webhook_topics() -> list[str]:
+    """Return the sorted topics that endpoints can subscribe to, for example as the choices of a form."""
+    return sorted({topic for topic, _ in _declared})
+
+
+def forget_webhook_event(topic: str, version: int) -> None:
+    """Take back an opt-in. This is for tests that declare their own event types."""
+    _declared.pop((topic, version), None)
+
+
+def owner_of(message: Message, tenant: str) -> str | None:
+    """Return the ``Endpoint.owner`` that may receive the message, or None if no endpoint may."""
+    __traceback_hide__ = True
+    declared = _declared.get((message.topic, message.schema_version))
+    if declared is None:
+        return None
+    if isinstance(declared, Owner):
+        return "" if tenant else None
+    try:
+        value = member_at(message.payload, declared)
+    except (ValueError, RecursionError):
+        return None
+    # An empty owner would match the endpoints of the tenant itself.
+    return str(value) if type(value) in (str, int) and value != "" else None

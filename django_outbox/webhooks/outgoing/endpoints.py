@@ -1,0 +1,304 @@
+"""The functions with which a project manages endpoints.
+
+They use the outbox's database, and take part in the caller's transaction if there is one.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from typing import Any, Final, TypedDict, Unpack
+from uuid import UUID, uuid4
+
+from django.core.exceptions import ValidationError
+from django.db.models import Exists, Model, OuterRef, QuerySet
+from django.utils.translation import gettext
+
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.clock import DatabaseNow, as_parameter
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages import Message
+from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage, Status
+from django_outbox.producer import uuid7
+from django_outbox.tenants import TENANT_HEADER, current_tenant
+from django_outbox.webhooks.outgoing.declarations import Owner
+from django_outbox.webhooks.outgoing.models import KIND, Attempt, Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.publisher import new_delivery
+from django_outbox.webhooks.outgoing.schedule import Schedule
+from django_outbox.webhooks.outgoing.validation import cleaned, owner_key
+from django_outbox.webhooks.signing import new_secret
+
+TEST_TOPIC: Final = "webhook-endpoint.test"
+#: The ``kind`` of a test event's row. No relay publishes it, even after a replay.
+_TEST_KIND: Final = "webhook_test"
+_MOST_OLD_SECRETS: Final = 10
+_NO_FAILURES: Final = {"failures": 0, "failing_since": None}
+
+
+class Options(TypedDict, total=False):
+    """The optional settings of an endpoint."""
+
+    description: str
+    personal_fields: Sequence[str]
+    ordered: bool
+    max_concurrency: int
+    rate_limit: float | None
+
+
+class Changes(Options, total=False):
+    """The settings of an endpoint that can be changed."""
+
+    url: str
+    topics: Sequence[str]
+
+
+def create_endpoint(
+    *,
+    owner: Model | str | int | UUID | Owner,
+    url: str,
+    topics: Sequence[str],
+    secret: str | None = None,
+    **options: Unpack[Options],
+) -> Endpoint:
+    """Create an active endpoint in the active tenant, and return it.
+
+    :param owner: Whose events the endpoint receives: the value that events have in their owner field, a model
+        instance whose primary key is that value, or ``TENANT``. It cannot be changed later.
+    :param url: Where the requests are sent.
+    :param topics: Topics or topic patterns, such as ``["invoice.*"]``. Each must match a webhook event type.
+    :param secret: A secret to keep using, in the form ``whsec_…``. By default a new one is generated.
+    :param options: ``description``; ``personal_fields``, the JSON pointers of the personal fields that the
+        endpoint receives, or ``["*"]`` for all; ``ordered``, whether the events of one aggregate are sent in
+        order; ``max_concurrency``, 10 by default; and ``rate_limit`` in requests per second.
+    :returns: The ``Endpoint``. Show its ``secret`` to the customer.
+    :raises ValidationError: If a value is invalid. Its keys are the names of the arguments.
+    """
+    __traceback_hide__ = True
+    _refuse_unknown(options, Options)
+    secret = new_secret() if secret is None else secret
+    values = cleaned({"owner": owner, "url": url, "topics": topics, "secret": secret, **options})
+    database = store_for().database
+    with database.transaction():
+        destination = Destination.objects.using(database.alias).create(kind=KIND, name=uuid4().hex)
+        return Endpoint.objects.using(database.alias).create(
+            destination=destination, tenant=current_tenant() or "", **values
+        )
+
+
+def endpoints_of(owner: Model | str | int | UUID | Owner) -> QuerySet[Endpoint]:
+    """Return the endpoints of one owner in the active tenant.
+
+    Look up the endpoint that a customer asks for in this queryset, so that it cannot be somebody else's.
+    """
+    endpoints = Endpoint.objects.using(outbox_alias())
+    return endpoints.filter(owner=owner_key(owner), tenant=current_tenant() or "").order_by("pk")
+
+
+def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
+    """Change the ``url``, the ``topics`` or the options that ``create_endpoint`` takes.
+
+    Events that are already waiting go to the new URL, with the new grants. New ``topics`` and a new value of
+    ``ordered`` apply only to later events.
+
+    :raises ValidationError: If a value is invalid. Nothing is changed then.
+    """
+    __traceback_hide__ = True
+    _refuse_unknown(values, Changes)
+    new = cleaned(values)
+    with _locked(endpoint) as (_, save):
+        if "url" in new:
+            _send_without_waiting(endpoint)
+            new |= _NO_FAILURES
+        save(**new)
+
+
+def delete_endpoint(endpoint: Endpoint) -> None:
+    """Delete the endpoint, the events that wait for it, and its attempts."""
+    alias = outbox_alias()
+    with database_for(alias).transaction():
+        destination = Destination.objects.using(alias).filter(pk=endpoint.pk, kind=KIND)
+        # The lock keeps a fan-out from adding deliveries after they were deleted.
+        list(destination.select_for_update().values_list("pk"))
+        destination.delete()
+        Attempt.objects.using(alias).filter(endpoint_id=endpoint.pk).delete()
+        Endpoint.objects.using(alias).filter(pk=endpoint.pk).only("pk").delete()
+
+
+def rotate_secret(
+    endpoint: Endpoint, *, overlap: timedelta = timedelta(hours=24), secret: str | None = None
+) -> str:
+    """Give the endpoint a new secret, and return it.
+
+    :param endpoint: The endpoint.
+    :param overlap: How long requests also carry a signature for the previous secret. No older secret stays valid
+        for longer, so ``timedelta(0)`` revokes all of them after a leak.
+    :param secret: The new secret. By default it is generated.
+    :raises ValidationError: If ``secret`` or ``overlap`` is invalid.
+    """
+    __traceback_hide__ = True
+    new = cleaned({"secret": new_secret() if secret is None else secret, "overlap": overlap})
+    now = time.time()
+    ends = now + overlap.total_seconds()
+    with _locked(endpoint) as (row, save):
+        old = [[row.secret, ends], *row.old_secrets] if overlap else []
+        kept = [[each, min(until, ends)] for each, until in old if until > now]
+        save(secret=new["secret"], old_secrets=kept[:_MOST_OLD_SECRETS])
+    return str(new["secret"])
+
+
+def pause_endpoint(endpoint: Endpoint) -> bool:
+    """Stop sending to an active endpoint, and let its events wait. Return whether it was active."""
+    return _set_state(endpoint, EndpointState.PAUSED, only_from=[EndpointState.ACTIVE])
+
+
+def disable_endpoint(endpoint: Endpoint) -> bool:
+    """Stop sending to the endpoint, and record its events as missed. Return False if it was disabled already."""
+    allowed = [EndpointState.ACTIVE, EndpointState.PAUSED]
+    return _set_state(endpoint, EndpointState.DISABLED, only_from=allowed)
+
+
+def resume_endpoint(endpoint: Endpoint) -> bool:
+    """Make a paused or disabled endpoint active. Return False if it was active already.
+
+    Events that waited during a pause are sent. Events that a disabled endpoint missed need ``replay_events``.
+    """
+    allowed = [EndpointState.PAUSED, EndpointState.DISABLED]
+    return _set_state(endpoint, EndpointState.ACTIVE, only_from=allowed)
+
+
+def send_test_event(endpoint: Endpoint) -> UUID:
+    """Queue a ``webhook-endpoint.test`` event for this endpoint only, and return its id.
+
+    A sender sends it like any other event. The result appears in ``endpoint.attempts``.
+
+    :raises ValidationError: If the endpoint is paused or disabled.
+    """
+    payload = {"endpoint_id": endpoint.pk}
+    message = Message(id=uuid7(), topic=TEST_TOPIC, body=json.dumps(payload))
+    with _sending_to(endpoint, EndpointState.ACTIVE):
+        OutboxMessage.objects.using(outbox_alias()).create(
+            message_id=message.id,
+            topic=message.topic,
+            payload=payload,
+            headers={TENANT_HEADER: endpoint.tenant} if endpoint.tenant else {},
+            size=len(message.body),
+            kind=_TEST_KIND,
+            status=Status.PUBLISHED,
+            published_at=DatabaseNow(),
+        )
+        store_for().insert([new_delivery(endpoint.pk, message, is_ordered=False)])
+    return message.id
+
+
+def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
+    """Send one event to the endpoint again, under the same id. An event that waits for a retry is sent now.
+
+    :returns: False if the event was never meant for this endpoint, or is no longer stored.
+    :raises ValidationError: If the endpoint is disabled, or ``message_id`` is not a UUID.
+    """
+    delivery = _deliveries(endpoint).filter(message_id=message_id)
+    with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED):
+        return bool(changes.reset(delivery) or delivery.open().update(available_at=DatabaseNow()))
+
+
+def replay_events(
+    endpoint: Endpoint,
+    *,
+    since: datetime | None = None,
+    until: datetime | None = None,
+    include_delivered: bool = False,
+) -> int:
+    """Send the events that the endpoint missed in a period, and return their number.
+
+    An event is missed if the endpoint was disabled or all attempts failed. It is kept for ``REPLAY_RETENTION``.
+
+    :param endpoint: The endpoint.
+    :param since: The start of the period in which the events were published. By default there is no limit.
+    :param until: The end of that period, exclusive. By default there is no limit.
+    :param include_delivered: Also send the delivered events again, if they are still stored.
+    :raises ValidationError: If the endpoint is disabled, or the period ends before it starts.
+    """
+    connection = database_for(outbox_alias()).connection
+    statuses = [DeliveryStatus.DEAD, *[DeliveryStatus.DONE] * include_delivered]
+    deliveries = _deliveries(endpoint).filter(status__in=statuses)
+    start, end = (each and as_parameter(each, connection) for each in (since, until))
+    if start and end and end <= start:
+        problem = gettext("The period must end after it starts.")
+        raise ValidationError({"until": ValidationError(problem, code="period")})
+    if start:
+        deliveries = deliveries.filter(created_at__gte=start, finished_at__gte=start)
+    if end:
+        deliveries = deliveries.filter(created_at__lt=end)
+    with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED):
+        return changes.reset(deliveries)
+
+
+def _deliveries(endpoint: Endpoint) -> Any:
+    """Return the endpoint's deliveries whose message is still in the outbox."""
+    is_stored = Exists(OutboxMessage.objects.filter(message_id=OuterRef("message_id")))
+    return Delivery.objects.using(outbox_alias()).filter(is_stored, destination_id=endpoint.pk)
+
+
+@contextmanager
+def _sending_to(endpoint: Endpoint, *states: EndpointState) -> Iterator[None]:
+    """Refuse an endpoint that is in another state, and tell the senders about what the block has queued."""
+    state = (
+        Endpoint.objects.using(outbox_alias()).values_list("state", flat=True).get(pk=endpoint.pk)
+    )
+    if state not in states:
+        raise ValidationError(
+            gettext("Endpoint %(id)s is %(state)s. Resume it first."),
+            code="state",
+            params={"id": endpoint.pk, "state": EndpointState(state).label},
+        )
+    yield
+    Schedule().mark_due([endpoint.pk])
+
+
+def _set_state(endpoint: Endpoint, state: EndpointState, only_from: list[EndpointState]) -> bool:
+    with _locked(endpoint) as (row, save):
+        if row.state not in only_from:
+            return False
+        reason = "operator" if state is EndpointState.DISABLED else ""
+        # Time without requests must not count as time without success.
+        failures = _NO_FAILURES if state is EndpointState.ACTIVE else {}
+        save(state=state, disabled_reason=reason, state_changed_at=DatabaseNow(), **failures)
+        _send_without_waiting(endpoint)
+        Schedule().mark_due([endpoint.pk])
+    endpoint.refresh_from_db(using=outbox_alias(), fields=["state_changed_at"])
+    return True
+
+
+def _send_without_waiting(endpoint: Endpoint) -> None:
+    Destination.objects.using(outbox_alias()).filter(pk=endpoint.pk).update(not_before=None)
+    store_for().wake()
+
+
+@contextmanager
+def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]]:
+    """Lock the endpoint. Yield its current row, and a function that writes only the given columns."""
+    alias = outbox_alias()
+    rows = Endpoint.objects.using(alias).filter(pk=endpoint.pk)
+    with database_for(alias).transaction():
+        # In the same order as the fan-out and the senders.
+        list(Destination.objects.using(alias).filter(pk=endpoint.pk).select_for_update().only("pk"))
+        row = rows.select_for_update().only("state", "revision").get()
+
+        def save(**values: Any) -> None:
+            __traceback_hide__ = True
+            values["revision"] = row.revision + 1
+            rows.update(**values)
+            for name, value in values.items():
+                setattr(endpoint, name, value)
+
+        yield row, save
+
+
+def _refuse_unknown(given: Any, known: Any) -> None:
+    if unknown := sorted(given.keys() - known.__optional_keys__):
+        names = ", ".join(sorted(known.__optional_keys__))
+        raise TypeError(f"{unknown[0]!r} cannot be set on an endpoint. You can set: {names}.")

@@ -1,0 +1,92 @@
+"""The events that announce that an endpoint is failing, was disabled or has recovered."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import nullcontext
+from typing import Any, Final
+
+from django_outbox.databases.clock import as_utc
+from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.event_types.registry import event_type
+from django_outbox.exceptions import RefusedMessage
+from django_outbox.logs import class_name
+from django_outbox.producer import enqueue
+from django_outbox.tenants import current_tenant
+from django_outbox.webhooks.conf import webhook_settings
+from django_outbox.webhooks.outgoing.policy import Change, Health
+
+logger = logging.getLogger("django_outbox.webhooks")
+
+TOPICS: Final = {change: f"webhook-endpoint.{change}" for change in Change}
+
+
+class EndpointHealth:
+    """A webhook endpoint is failing, was disabled or has recovered."""
+
+    schema: dict[str, Any] = {
+        "type": "object",
+        "properties": {
+            "endpoint_id": {"type": "integer"},
+            "owner": {"type": "string"},
+            "failing_since": {"type": ["string", "null"], "format": "date-time"},
+            "failures": {"type": "integer"},
+            "last_error": {"type": "string"},
+            "disabled_reason": {"enum": ["", "gone", "failing"]},
+        },
+        "required": ["endpoint_id", "owner", "failing_since", "failures", "last_error"],
+    }
+
+
+def register_event_types() -> None:
+    """Register the event types, so that they are documented and pass ``REQUIRE_EVENT_TYPES``."""
+    for topic in TOPICS.values():
+        event_type(topic)(EndpointHealth)
+
+
+def announce(endpoint_id: int, owner: str, tenant: str, change: Change, health: Health) -> None:
+    """Log the change, and enqueue its event in the current transaction and in the endpoint's tenant."""
+    extra = {"endpoint_id": endpoint_id}
+    if change is Change.RECOVERED:
+        logger.info(
+            "Webhook endpoint %d has recovered.",
+            endpoint_id,
+            extra={"event": "webhook_endpoint_recovered", **extra},
+        )
+    elif change is Change.FAILING:
+        logger.warning(
+            "Webhook endpoint %d is failing (%s).",
+            endpoint_id,
+            health.last_error,
+            extra={"event": "webhook_endpoint_failing", **extra},
+        )
+    else:
+        logger.warning(
+            "Webhook endpoint %d was disabled (%s).",
+            endpoint_id,
+            health.last_error,
+            extra={"event": "webhook_endpoint_disabled", **extra},
+        )
+    if not webhook_settings().health_events:
+        return
+    payload = {
+        "endpoint_id": endpoint_id,
+        "owner": owner,
+        "failing_since": health.failing_since and as_utc(health.failing_since),
+        "failures": health.failures,
+        "last_error": health.last_error,
+        "disabled_reason": health.disabled_reason,
+    }
+    hook = configured()
+    is_elsewhere = hook is not None and (tenant or None) != current_tenant()
+    try:
+        with hook.activate(tenant or None) if hook and is_elsewhere else nullcontext():
+            enqueue(TOPICS[change], payload, aggregate=("webhook-endpoint", str(endpoint_id)))
+    except (RefusedMessage, UnknownTenant) as error:
+        logger.error(
+            "The event %s for webhook endpoint %d could not be enqueued (%s).",
+            TOPICS[change],
+            endpoint_id,
+            class_name(error),
+            extra={"event": "webhook_event_refused", **extra},
+        )

@@ -1,0 +1,81 @@
+"""Build the body of a request from a message, without the personal fields that the endpoint may not see."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any, Final
+
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.jwe import WRAPPER, is_wrapper
+from django_outbox.event_types.registry import all_event_types
+from django_outbox.event_types.sealing import open_members, personal_members, sealed_members
+from django_outbox.event_types.sensitive_fields import Mark
+from django_outbox.messages import Message, read_json
+from django_outbox.tenants import in_tenant_of
+
+#: The grant that covers every personal field.
+ALL_FIELDS: Final = "*"
+_SEALED: Final = f'"{WRAPPER}"'
+
+
+def body_builder(grants: Sequence[str]) -> Callable[[Message], bytes]:
+    """Return a function that builds request bodies for an endpoint with these granted fields.
+
+    The function raises an ``EncryptionError`` if a granted field cannot be decrypted.
+    """
+
+    @cache
+    def has_marks(topic: str) -> bool:
+        versions = (each for each in all_event_types() if each.topic == topic)
+        return any(each.sensitive_fields.any(mark) for each in versions for mark in Mark)
+
+    def build(message: Message) -> bytes:
+        __traceback_hide__ = True
+        data = message.body
+        if _SEALED in data or has_marks(message.topic):
+            data = _with_granted_fields(message, grants)
+        timestamp = message.created_at.isoformat() if message.created_at else ""
+        sequence = "" if message.sequence is None else f'"sequence":{message.sequence},'
+        return (
+            f'{{"id":"{message.id}","type":{json.dumps(message.topic)},'
+            f'"timestamp":"{timestamp.replace("+00:00", "Z")}",'
+            f'"version":{message.schema_version},{sequence}"data":{data}}}'
+        ).encode()
+
+    return build
+
+
+def is_granted(pointer: str, grants: Sequence[str]) -> bool:
+    """Return whether a grant names the field or a field around it. A step ``*`` matches any name or index."""
+    steps = pointer.split("/")
+    for grant in grants:
+        wanted = grant.split("/")
+        if grant == ALL_FIELDS or (
+            len(wanted) <= len(steps)
+            and all(one in ("*", other) for one, other in zip(wanted, steps, strict=False))
+        ):
+            return True
+    return False
+
+
+def _with_granted_fields(message: Message, grants: Sequence[str]) -> str:
+    __traceback_hide__ = True
+    holder: list[Any] = [read_json(message.body)]
+    to_decrypt = []
+    for member in personal_members(message.topic, holder):
+        if not is_granted(member.pointer, grants):
+            if isinstance(member.container, dict):
+                del member.container[member.key]
+            else:
+                member.replace(None)  # The other items of an array keep their positions.
+        elif is_wrapper(member.value):
+            to_decrypt.append(member)
+        else:
+            to_decrypt += sealed_members(member.value, member.pointer)
+    if to_decrypt:
+        with in_tenant_of(message):
+            open_members(to_decrypt, keyring(), message.topic, message.id)
+    # The only value that JSON lacks is the marker for an erased person's field.
+    return json.dumps(holder[0], separators=(",", ":"), default=lambda erased: None)

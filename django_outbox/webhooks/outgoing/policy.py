@@ -1,0 +1,151 @@
+"""What the result of a request means for its delivery and for its endpoint. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+from enum import StrEnum
+from typing import Final
+
+
+class ErrorClass(StrEnum):
+    """Why an attempt failed. The values are stored in the attempt log and used as metric labels."""
+
+    STATUS = "status"
+    """The endpoint answered with a status that is neither 2xx nor 3xx."""
+    REDIRECT = "redirect"
+    TIMEOUT = "timeout"
+    DNS = "dns"
+    CONNECTION = "connection"
+    TLS = "tls"
+    PROXY = "proxy"
+    PROTOCOL = "protocol"
+    """The answer was not valid HTTP."""
+    NOT_ALLOWED = "not_allowed"
+    """The address policy refused the URL or its address, so no connection was made."""
+
+
+GONE: Final = 410
+#: Statuses that say something about the whole endpoint, and not about one event.
+_OVERLOADED: Final = frozenset({429, 502, 503, 504})
+#: The longest wait of an endpoint between two failed requests, unless it sends Retry-After.
+_LONGEST_WAIT: Final = 60.0
+#: After this many failures in a row, an endpoint gets one request a second whatever its status says.
+_MANY_FAILURES: Final = 10
+
+
+@dataclass(slots=True)
+class Result:
+    """The result of one request."""
+
+    started_at: float
+    """The Unix time at which the request began."""
+    duration: float
+    status: int | None = None
+    error: ErrorClass | None = None
+    """None for a success."""
+    retry_after: float = 0.0
+    """The seconds that the endpoint asked for, already limited by ``MAX_RETRY_AFTER``."""
+    response: bytes = field(default=b"", repr=False)
+
+    @property
+    def summary(self) -> str:
+        """The error in a few characters, such as ``HTTP 503`` or ``timeout``."""
+        return f"HTTP {self.status}" if self.status is not None else str(self.error)
+
+
+def error_of_status(status: int) -> ErrorClass | None:
+    """Return the class of the error that an HTTP status stands for, or None for a success."""
+    if 200 <= status < 300:
+        return None
+    return ErrorClass.REDIRECT if 300 <= status < 400 else ErrorClass.STATUS
+
+
+def read_retry_after(header: str, now: float, most: timedelta) -> float:
+    """Convert a ``Retry-After`` header to seconds between 0 and ``most``. An invalid header gives 0."""
+    header = header.strip()
+    try:
+        if header.isascii() and header.isdigit():
+            wait = float(header)
+        else:
+            date = parsedate_to_datetime(header)
+            wait = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(max(wait, 0.0), most.total_seconds())
+
+
+def next_delay(
+    attempts: int, result: Result, delays: Sequence[timedelta], jitter: float
+) -> timedelta | None:
+    """Return the delay after a delivery's failed attempt, or None if that was its last attempt.
+
+    ``jitter`` is a random number from 0 to 1. It lengthens the scheduled delay by up to a tenth.
+    """
+    if attempts > len(delays) or result.status == GONE:
+        return None
+    return max(delays[attempts - 1] * (1 + jitter / 10), timedelta(seconds=result.retry_after))
+
+
+def endpoint_wait(result: Result, failures: int, delays: Sequence[timedelta]) -> float:
+    """Return for how many seconds the whole endpoint gets no request after a failed one.
+
+    ``failures`` is the number of failures in a row, including this one. An error status such as 400 or 500 may
+    concern only one event, so it does not hold back the others for long.
+    """
+    if result.status is None or result.status in _OVERLOADED or result.status == GONE:
+        wait = min(2.0 ** min(failures - 1, 10), _LONGEST_WAIT)
+    else:
+        wait = 1.0 if failures >= _MANY_FAILURES else 0.0
+    return max(min(wait, max(delays).total_seconds()), result.retry_after)
+
+
+class Change(StrEnum):
+    """A change of an endpoint's health that is announced as an event."""
+
+    FAILING = "failing"
+    DISABLED = "disabled"
+    RECOVERED = "recovered"
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """How an endpoint has been answering. The attributes are named like the columns of ``Endpoint``."""
+
+    failures: int = 0
+    failing_since: datetime | None = None
+    is_failing: bool = False
+    last_error: str = ""
+    disabled_reason: str = ""
+
+
+def health_after(
+    health: Health,
+    results: Iterable[Result],
+    now: datetime,
+    failing_after: timedelta,
+    disable_after: timedelta,
+) -> tuple[Health, list[tuple[Change, Health]]]:
+    """Return an endpoint's health after these results, and each change with the health that explains it."""
+    changes: list[tuple[Change, Health]] = []
+    for result in results:
+        if result.error is None:
+            if health.is_failing:
+                changes.append((Change.RECOVERED, health))
+            health = Health()
+            continue
+        since = health.failing_since or now
+        health = replace(
+            health, failures=health.failures + 1, failing_since=since, last_error=result.summary
+        )
+        if result.status == GONE or now - since >= disable_after:
+            reason = "gone" if result.status == GONE else "failing"
+            health = replace(health, is_failing=True, disabled_reason=reason)
+            changes.append((Change.DISABLED, health))
+            break
+        if not health.is_failing and now - since >= failing_after:
+            health = replace(health, is_failing=True)
+            changes.append((Change.FAILING, health))
+    return health, changes

@@ -1,0 +1,155 @@
+"""The publisher that creates a delivery for each endpoint that may receive an event."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final
+
+from django.db import Error as DatabaseError
+from django.db import connections, router
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.base import chunks
+from django_outbox.deliveries.fan_out import fan_out_alias, ordering_key
+from django_outbox.deliveries.store import NewDelivery
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages import Message
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.publishers.database import fan_out_failed
+from django_outbox.routing import matches
+from django_outbox.tenants import tenant_of
+from django_outbox.webhooks.outgoing.declarations import declared_events, owner_of
+from django_outbox.webhooks.outgoing.health_events import TOPICS
+from django_outbox.webhooks.outgoing.models import DeclaredEvent, Endpoint
+from django_outbox.webhooks.outgoing.schedule import Schedule
+
+BACKEND: Final = "django_outbox.webhooks.WebhookPublisher"
+_OPTION: Final = "WITHOUT_OPT_IN"
+#: A project does not have to consume these, so they are never unroutable.
+_HEALTH_TOPICS: Final = frozenset(TOPICS.values())
+_NO_OPT_IN: Final = "the event type has not opted in to webhooks with @webhook_event"
+_NEWER_CODE: Final = (
+    "the event type had opted in to webhooks at the last migrate, but not in this relay's code:"
+    " restart the relay with the current code, or run migrate"
+)
+
+
+class WebhookPublisher(InProcessPublisher):
+    """Confirms a message once each subscribed endpoint of its owner has a delivery. A sender sends the requests.
+
+    An event that no endpoint has subscribed to is confirmed too. An event whose type has not opted in to webhooks
+    is unroutable, unless another publisher of its route takes it. The option ``{"WITHOUT_OPT_IN": "confirm"}``
+    drops such events instead.
+    """
+
+    option_names = (_OPTION,)
+    creates_deliveries: ClassVar[bool] = True
+
+    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
+        super().__init__(alias, options)
+        self._drops = options.get(_OPTION) == "confirm"
+
+    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
+        """Create the deliveries of all messages in one transaction, in the order of the messages."""
+        others = {(each.topic, each.schema_version) for each in messages} - declared_events()
+        try:
+            stored = DeclaredEvent.objects.using(fan_out_alias()).values_list("topic", "version")
+            newer = others & set(stored) if others else set()
+            create_deliveries(messages)
+        except (DatabaseError, ImproperlyConfiguredOutbox) as error:
+            return fan_out_failed(error, messages)
+        receipts = []
+        for message in messages:
+            version = message.topic, message.schema_version
+            if version in newer:
+                receipts.append(Receipt(message.id, Outcome.POSTPONED, _NEWER_CODE))
+            elif version in others and not (self._drops or message.topic in _HEALTH_TOPICS):
+                receipts.append(
+                    Receipt(message.id, Outcome.REJECTED, _NO_OPT_IN, is_unroutable=True)
+                )
+            else:
+                receipts.append(Receipt(message.id, Outcome.CONFIRMED))
+        return receipts
+
+    @classmethod
+    def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
+        """Return the problems with the options, as (problem, hint)."""
+        problems = super().check(alias, options)
+        if options.get(_OPTION, "reject") not in ("reject", "confirm"):
+            problem = f"OUTBOX['PUBLISHERS'][{alias!r}][{_OPTION!r}] must be 'reject' or 'confirm'."
+            hint = (
+                "'reject' keeps an event that has not opted in to webhooks, and 'confirm' drops it."
+            )
+            problems.append((problem, hint))
+        return problems
+
+
+def webhook_publishers() -> list[str]:
+    """Return the aliases in ``OUTBOX["PUBLISHERS"]`` whose backend is the webhook publisher."""
+    backends = (BACKEND, f"{__name__}.{WebhookPublisher.__name__}")
+    return [
+        alias for alias, each in outbox_settings().publishers.items() if each.backend in backends
+    ]
+
+
+def create_deliveries(messages: Sequence[Message]) -> None:
+    """Create the missing deliveries of the messages, and tell the senders about them."""
+    addressed = []
+    for message in messages:
+        tenant = tenant_of(message) or ""
+        if (owner := owner_of(message, tenant)) is not None:
+            addressed.append((message, (owner, tenant)))
+    endpoints = _endpoints_of({audience for _, audience in addressed})
+    rows = [
+        new_delivery(endpoint_id, message, is_ordered=is_ordered)
+        for message, audience in addressed
+        for endpoint_id, patterns, is_ordered in endpoints.get(audience, ())
+        if any(matches(pattern, message.topic) for pattern in patterns)
+    ]
+    if rows:
+        store_for(fan_out_alias()).insert(rows)
+        # If the process dies here, the messages are not confirmed and all of this is repeated.
+        Schedule(fan_out_alias()).mark_due({row.destination_id for row in rows})
+
+
+def new_delivery(endpoint_id: int, message: Message, *, is_ordered: bool) -> NewDelivery:
+    """Return the delivery of a message to an endpoint. Once it is dead, it blocks no later delivery."""
+    key = None
+    if is_ordered and message.is_ordered:
+        key = ordering_key(message.aggregate_type, message.aggregate_id)
+    return NewDelivery(endpoint_id, message.id, message.topic, len(message.body), "", 0, key, False)
+
+
+def store_declarations(*, using: str, **kwargs: Any) -> None:
+    """Store at the end of ``migrate`` which event types have opted in to webhooks."""
+    if not router.allow_migrate_model(using, DeclaredEvent):
+        return
+    # The table is missing on MongoDB, and after migrating backwards.
+    if DeclaredEvent._meta.db_table not in connections[using].introspection.table_names():
+        return
+    declared, rows = declared_events(), DeclaredEvent.objects.using(using)
+    stored = {(each.topic, each.version): each.pk for each in rows.all()}
+    rows.bulk_create(
+        DeclaredEvent(topic=topic, version=version) for topic, version in declared - stored.keys()
+    )
+    for topic, version in stored.keys() - declared:
+        rows.filter(topic=topic, version=version).delete()
+
+
+def _endpoints_of(
+    audiences: set[tuple[str, str]],
+) -> dict[tuple[str, str], list[tuple[int, list[str], bool]]]:
+    """Return the id, the topic patterns and the order option of the endpoints of each owner and tenant."""
+    found = defaultdict(list)
+    for chunk in chunks(sorted(audiences)):
+        owners, tenants = map(set, zip(*chunk, strict=True))
+        rows = Endpoint.objects.using(fan_out_alias()).filter(owner__in=owners, tenant__in=tenants)
+        wanted = set(chunk)
+        for owner, tenant, *endpoint in rows.values_list(
+            "owner", "tenant", "pk", "topics", "ordered"
+        ):
+            if (owner, tenant) in wanted:
+                found[owner, tenant].append((endpoint[0], endpoint[1], endpoint[2]))
+    return found

@@ -1,0 +1,138 @@
+"""Write the results of requests to the database: the deliveries, the attempt log and the endpoints' health."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import asdict, fields
+from typing import Any, Final, NamedTuple
+
+from django.db.models import Case, F, When
+
+from django_outbox.databases.base import ROWS_PER_STATEMENT
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore
+from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.webhooks.conf import webhook_settings
+from django_outbox.webhooks.outgoing.attempts import AttemptRecord, log_attempts
+from django_outbox.webhooks.outgoing.health_events import announce
+from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.policy import Health, Result, health_after, next_delay
+from django_outbox.webhooks.outgoing.schedule import pending_deliveries
+from django_outbox.webhooks.outgoing.targets import Target
+
+#: The ``last_error`` of a delivery that a disabled endpoint missed.
+MISSED: Final = "the endpoint was disabled"
+#: The ``last_error`` of an endpoint whose URL or secrets cannot be decrypted.
+UNREADABLE: Final = "unreadable"
+_HEALTH: Final = tuple(each.name for each in fields(Health))
+
+
+class Sent(NamedTuple):
+    """A request that has ended."""
+
+    target: Target
+    delivery: ClaimedDelivery
+    result: Result
+
+
+def record(store: DeliveryStore, sent: Sequence[Sent], unhealthy: set[int]) -> list[AttemptRecord]:
+    """Record the results in one transaction, and return the new attempts. All deliveries must have the same lease.
+
+    ``unhealthy`` has the ids of the endpoints that have failures in their row or among the results.
+    """
+    database = store.database
+    succeeded = [each.delivery for each in sent if each.result.error is None]
+    failed = [each for each in sent if each.result.error is not None]
+    attempts = [
+        AttemptRecord.of(target.id, delivery.message, delivery.failures + 1, result)
+        for target, delivery, result in sent
+        if delivery.message is not None
+    ]
+
+    def write() -> None:
+        with database.transaction() as cursor:
+            database.walk_indexes(cursor)
+            if succeeded:
+                store.finish(succeeded)
+            if failed:
+                store.start([each.delivery for each in failed])
+            for each in failed:
+                _settle_failure(store, each)
+            log_attempts(database, cursor, attempts)
+            _update_health(database.alias, [each for each in sent if each.target.id in unhealthy])
+
+    database.retrying(write)
+    return attempts
+
+
+def record_missed(store: DeliveryStore, endpoint_id: int) -> None:
+    """Mark some open deliveries of a disabled endpoint as dead, so that they wait for a replay."""
+    database = store.database
+    deliveries = Delivery.objects.using(database.alias)
+    blocked = deliveries.blocked().filter(destination_id=endpoint_id, ordering_key__isnull=False)
+
+    def write() -> None:
+        with database.transaction() as cursor:
+            database.walk_indexes(cursor)
+            for rows in (blocked, pending_deliveries(endpoint_id).using(database.alias)):
+                ids = list(rows.values_list("id", flat=True)[:ROWS_PER_STATEMENT])
+                deliveries.open().filter(id__in=ids).update(
+                    status=DeliveryStatus.DEAD,
+                    finished_at=DatabaseNow(),
+                    last_error=MISSED,
+                    may_unblock=Case(When(ordering_key=None, then=False), default=True),
+                    lease_token=None,
+                    lease_expires_at=None,
+                )
+
+    database.retrying(write)
+    while store.unblock(endpoint_id):
+        pass
+
+
+def _settle_failure(store: DeliveryStore, sent: Sent) -> None:
+    _, delivery, result = sent
+    attempts, jitter = delivery.failures + 1, random.random()  # noqa: S311 - spreads load
+    delay = next_delay(attempts, result, webhook_settings().retry_delays, jitter)
+    if delay is None:
+        store.end(delivery, DeliveryStatus.DEAD, attempts, result.summary)
+    else:
+        store.retry(delivery, delay, attempts, result.summary)
+
+
+def _update_health(alias: str, sent: Sequence[Sent]) -> None:
+    if not sent:
+        return
+    by_endpoint = defaultdict(list)
+    for each in sent:
+        by_endpoint[each.target.id].append(each)
+    settings, endpoints = webhook_settings(), Endpoint.objects.using(alias)
+    rows = endpoints.filter(pk__in=by_endpoint, state=EndpointState.ACTIVE).select_for_update()
+    columns = ("pk", "revision", "owner", "tenant", DatabaseNow(), *_HEALTH)
+    updates = defaultdict(list)
+    for pk, revision, owner, tenant, now, *stored in rows.order_by("pk").values_list(*columns):
+        # An answer from the URL before a change says nothing about the URL after it.
+        results = [each.result for each in by_endpoint[pk] if each.target.revision == revision]
+        before = Health(*stored)
+        health, changes = health_after(
+            before, results, now, settings.failing_after, settings.disable_after
+        )
+        changed = tuple(
+            item for item in asdict(health).items() if item not in asdict(before).items()
+        )
+        if changed:
+            updates[changed].append(pk)
+        for change, then in changes:
+            announce(pk, owner, tenant, change, then)
+    # Endpoints that fail in the same way share a statement.
+    for changed, ids in updates.items():
+        values: dict[str, Any] = dict(changed)
+        if values.get("disabled_reason"):
+            values |= {
+                "state": EndpointState.DISABLED,
+                "state_changed_at": DatabaseNow(),
+                "revision": F("revision") + 1,
+            }
+        endpoints.filter(pk__in=ids).update(**values)

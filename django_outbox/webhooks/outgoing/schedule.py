@@ -1,0 +1,140 @@
+"""Which endpoints have work, and which sender serves each of them.
+
+``Endpoint.due_at`` is an index over the deliveries, so that a sender finds work without reading the rows of idle
+endpoints. Whoever creates or reopens deliveries calls ``mark_due`` afterwards, and a sender computes the column again
+when it releases the endpoint. Both lock the endpoint's row, so a new delivery is seen by at least one of them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from datetime import datetime, timedelta
+from math import ceil
+from typing import Final
+
+from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Subquery, When
+from django.db.models.expressions import Combinable
+
+from django_outbox.databases.base import chunks
+from django_outbox.databases.claims import Lease
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import Delivery, DeliveryStatus, Destination
+from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
+
+_FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
+_MAY_SEND: Final = Q(destination__not_before=None) | Q(destination__not_before__lte=DatabaseNow())
+_DISABLED: Final = Q(state=EndpointState.DISABLED)
+_DUE_NOW: Final = Case(When(due_at__lt=DatabaseNow(), then=F("due_at")), default=DatabaseNow())
+
+
+def pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
+    """Return an endpoint's pending deliveries in the order of the index that claims use."""
+    return Delivery.objects.filter(
+        destination_id=endpoint_id, status=DeliveryStatus.PENDING, queue="", niceness=0
+    ).order_by("available_at")
+
+
+_FIRST_DUE: Final = Subquery(pending_deliveries(OuterRef("pk")).values("available_at")[:1])
+_MAY_UNBLOCK: Final = Exists(
+    Delivery.objects.filter(destination_id=OuterRef("pk"), may_unblock=True)
+)
+
+
+class Schedule:
+    """The endpoints in one database. Every method uses the calling thread's connection."""
+
+    def __init__(self, alias: str | None = None) -> None:
+        self._store = store_for(alias)
+        self._database = self._store.database
+        self._endpoints = Endpoint.objects.using(self._database.alias)
+
+    def mark_due(self, ids: Collection[int]) -> None:
+        """Tell the senders that these endpoints have deliveries to look at."""
+
+        def mark() -> None:
+            with self._database.transaction():
+                for chunk in chunks(sorted(ids)):
+                    self._endpoints.filter(pk__in=chunk).update(due_at=_DUE_NOW)
+                self._store.wake()
+
+        if ids:
+            self._database.retrying(mark)
+
+    def sweep(self) -> None:
+        """Find the endpoints whose deliveries were reopened without ``mark_due``, as a replay of a message does."""
+        with self._database.transaction() as cursor:
+            self._database.walk_indexes(cursor)
+            unmarked = self._endpoints.filter(Q(due_at=None) | Q(due_at__gt=DatabaseNow()))
+            found = unmarked.alias(first=_FIRST_DUE).filter(
+                Q(first__lte=DatabaseNow()) | Q(_MAY_UNBLOCK)
+            )
+            ids = list(found.values_list("pk", flat=True))
+        self.mark_due(ids)
+
+    def due(self) -> QuerySet[Endpoint]:
+        """Return the endpoints that wait for a sender, the longest waiting first."""
+        waiting = self._endpoints.filter(_FREE, _MAY_SEND | _DISABLED, due_at__lte=DatabaseNow())
+        return waiting.exclude(state=EndpointState.PAUSED).order_by("due_at")
+
+    def acquire(self, ids: Collection[int], lease: Lease) -> QuerySet[Endpoint]:
+        """Lease those of the endpoints that are still due, and return a queryset of them."""
+        chosen = self._endpoints.filter(pk__in=ids)
+        free = chosen.filter(_FREE)
+        self._database.retrying(
+            lambda: free.update(lease_token=lease.token, lease_expires_at=_after(lease.seconds))
+        )
+        return chosen.filter(lease_token=lease.token)
+
+    def revisions(self, ids: Collection[int], lease: Lease) -> dict[int, int]:
+        """Return the revision of each of the endpoints that still has this lease."""
+        held = self._endpoints.filter(pk__in=ids, lease_token=lease.token)
+        return dict(held.values_list("pk", "revision"))
+
+    def extend(self, ids: Collection[int], lease: Lease) -> None:
+        """Renew the lease of the endpoints that still have it."""
+        held = self._endpoints.filter(pk__in=ids, lease_token=lease.token)
+        self._database.retrying(lambda: held.update(lease_expires_at=_after(lease.seconds)))
+
+    def release(self, waits: Mapping[int, float], lease: Lease) -> None:
+        """End the lease of endpoints. ``waits`` has the seconds for which each must not get a request."""
+
+        def release() -> None:
+            with self._database.transaction() as cursor:
+                self._database.walk_indexes(cursor)
+                # The fan-out locks destinations before endpoints too.
+                self._hold_back({each: wait for each, wait in waits.items() if wait > 0})
+                held = self._endpoints.filter(pk__in=waits, lease_token=lease.token)
+                ids = list(held.select_for_update().order_by("pk").values_list("pk", flat=True))
+                for due_at, same in self._next_due(ids).items():
+                    self._endpoints.filter(pk__in=same).update(
+                        due_at=due_at, lease_token=None, lease_expires_at=None
+                    )
+
+        self._database.retrying(release)
+
+    def _hold_back(self, waits: Mapping[int, float]) -> None:
+        by_wait = defaultdict(list)
+        for endpoint_id, wait in waits.items():
+            # Similar waits share a statement.
+            by_wait[ceil(wait * 10) / 10 if wait > 0.5 else wait].append(endpoint_id)
+        for wait, ids in by_wait.items():
+            destinations = Destination.objects.using(self._database.alias).filter(pk__in=ids)
+            destinations.update(not_before=_after(wait))
+
+    def _next_due(self, ids: Collection[int]) -> dict[datetime | None, list[int]]:
+        """Group the endpoints by their next due time. One that has more to do goes to the back of the queue."""
+        columns = ("pk", "state", _FIRST_DUE, _MAY_UNBLOCK, DatabaseNow())
+        grouped = defaultdict(list)
+        for pk, state, first, may_unblock, now in self._endpoints.filter(pk__in=ids).values_list(
+            *columns
+        ):
+            # The retries of a disabled endpoint are recorded as missed without waiting for them.
+            is_due = may_unblock or (first and state == EndpointState.DISABLED)
+            grouped[now if is_due else first and max(first, now)].append(pk)
+        return grouped
+
+
+def _after(seconds: float) -> Combinable:
+    return DatabaseNow() + timedelta(seconds=seconds)

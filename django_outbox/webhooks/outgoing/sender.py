@@ -1,0 +1,335 @@
+"""The sender: it leases due endpoints, keeps their requests going, and records the results.
+
+Everything here runs in one thread and uses the database. The requests run in the thread of ``dispatch``.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import selectors
+import socket
+from collections.abc import Callable
+from contextlib import closing, suppress
+from datetime import timedelta
+from time import monotonic
+from typing import Final
+
+from django.db import Error as DatabaseError
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import outbox_alias, serving
+from django_outbox.databases.base import WorkListener, chunks
+from django_outbox.databases.claims import Lease
+from django_outbox.databases.errors import is_transient
+from django_outbox.deliveries.store import ClaimedDelivery
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs import class_name
+from django_outbox.signals import notify
+from django_outbox.transports.base import Stop
+from django_outbox.webhooks.conf import webhook_settings
+from django_outbox.webhooks.outgoing import health_events
+from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.results import UNREADABLE, Sent, record, record_missed
+from django_outbox.webhooks.outgoing.schedule import Schedule
+from django_outbox.webhooks.outgoing.signals import webhooks_attempted
+from django_outbox.webhooks.outgoing.targets import read_targets
+
+try:
+    from django_outbox.webhooks.outgoing.client import tls_context
+    from django_outbox.webhooks.outgoing.dispatch import Dispatcher
+    from django_outbox.webhooks.outgoing.turns import KEY_WAIT, Turn
+except ModuleNotFoundError as error:
+    raise ImproperlyConfiguredOutbox(
+        f"Sending webhooks needs aiohttp ({error}): pip install 'django-transactional-outbox[webhooks]'."
+    ) from error
+
+logger = logging.getLogger("django_outbox.webhooks")
+
+#: The longest sleep, in seconds. A result is recorded, and a stop is noticed, within this time.
+_TICK: Final = 0.25
+#: Seconds between two checks whether a leased endpoint was changed.
+_WATCH: Final = 0.5
+#: Seconds between two searches for deliveries that no endpoint is marked as due for.
+_SWEEP: Final = 30.0
+#: A turn ends after this many seconds if the sender has no room for other endpoints.
+_FAIR_TURN: Final = 2.0
+#: An endpoint that has to wait for longer than this many seconds is released.
+_SHORT_WAIT: Final = 1.0
+#: The most endpoints that are leased in one loop iteration.
+_NEW_TURNS: Final = 50
+
+
+class Sender:
+    """Sends the webhooks of one database. Any number of senders can run at the same time.
+
+    :param using: The database alias, by default the outbox's.
+    :param on_turn: Called in each loop iteration, for example to update a liveness file.
+    :raises ImproperlyConfiguredOutbox: If the settings are invalid, or the database cannot hold deliveries.
+    """
+
+    def __init__(
+        self, using: str | None = None, *, on_turn: Callable[[], object] = lambda: None
+    ) -> None:
+        self.sent = 0
+        """The number of requests whose result has been recorded."""
+        self._settings, self._outbox = webhook_settings(), outbox_settings()
+        self._store = store_for(using or outbox_alias())
+        self._database, self._on_turn = self._store.database, on_turn
+        self._schedule = Schedule(self._database.alias)
+        # A request may start for this long after the lease was renewed, and still ends within the lease.
+        self._slack = self._outbox.lease.total_seconds() / 4
+        duration = timedelta(seconds=self._settings.timeout + self._slack)
+        self._lease = Lease.new(duration, f"{socket.gethostname()}:{os.getpid()}")
+        self._turns: dict[int, Turn] = {}
+        self._unrecorded: list[Sent] = []
+        self._unreleased: list[ClaimedDelivery] = []
+        self._look_at = self._watch_at = self._renew_at = self._sweep_at = 0.0
+        self._poll = 0.0
+        self._is_idle = self._until_empty = False
+        self._outages = 0
+        try:
+            tls_context(self._settings.ca_file)
+        except OSError as error:
+            raise ImproperlyConfiguredOutbox(
+                f"OUTBOX_WEBHOOKS['CA_FILE'] is not a readable file of PEM certificates: {error}"
+            ) from error
+        health_events.register_event_types()
+
+    def run(self, stop: Stop, *, until_empty: bool = False) -> None:
+        """Send until ``stop`` is set, and then let the requests in flight end within ``SHUTDOWN_TIMEOUT``.
+
+        With ``until_empty``, also return when no endpoint is due. A database outage is waited out.
+        """
+        self._until_empty, self._is_idle, self._look_at = until_empty, False, 0.0
+        self._database.notice_lost_server()
+        with (
+            serving(self._database.alias),
+            closing(_Alarm(self._store.listener())) as self._alarm,
+            closing(Dispatcher(self._settings, self._alarm.ring)) as self._dispatcher,
+        ):
+            while not stop.is_set and not (until_empty and self._is_idle):
+                if not self._step(is_stopping=False):
+                    stop.wait(min(0.1 * 2 ** min(self._outages, 10), self._slack / 3))
+            deadline = monotonic() + self._outbox.shutdown_timeout.total_seconds()
+            while self._turns and monotonic() < deadline and self._step(is_stopping=True):
+                pass
+
+    def _step(self, *, is_stopping: bool) -> bool:
+        """Run one loop iteration, including its sleep. Return False if the database is down."""
+        self._on_turn()
+        try:
+            self._record()
+            self._keep_leases()
+            self._halt(everything=is_stopping)
+            self._refill(list(self._turns.values()))
+            self._release()
+            if not is_stopping:
+                self._acquire()
+            if self._outages:
+                logger.info(
+                    "The webhook sender has reconnected to the database.",
+                    extra={"event": "webhook_database_back"},
+                )
+            self._outages = 0
+            self._sleep(is_stopping)
+        except DatabaseError as error:
+            if not is_transient(error):
+                raise
+            if not self._outages:
+                logger.warning(
+                    "The webhook sender waits for the database (%s).",
+                    class_name(error.__cause__ or error),
+                    extra={"event": "webhook_database_down"},
+                )
+            self._outages += 1
+            self._database.connection.close()
+        return not self._outages
+
+    def _sleep(self, is_stopping: bool) -> None:
+        is_done = self._until_empty and self._is_idle
+        if is_done or any(turn.is_over for turn in self._turns.values()):
+            return
+        seconds = _TICK if is_stopping else min(self._look_at - monotonic(), _TICK)
+        if (self._turns or not is_stopping) and self._alarm.sleep(seconds):
+            self._look_at = 0.0
+
+    def _record(self) -> None:
+        results = self._dispatcher.results
+        self._unrecorded += [results.popleft() for _ in range(len(results))]
+        # During a database outage the results stay here, so that nothing is sent again.
+        while sent := self._unrecorded[:1000]:
+            for each in sent:
+                self._turns[each.target.id].is_unhealthy |= each.result.error is not None
+            unhealthy = {pk for pk, turn in self._turns.items() if turn.is_unhealthy}
+            attempts = record(self._store, sent, unhealthy)
+            del self._unrecorded[:1000]
+            self.sent += len(sent)
+            for each in sent:
+                turn = self._turns[each.target.id]
+                turn.settled(each.delivery)
+                turn.is_unhealthy = each.result.error is not None
+                if turn.is_unhealthy:
+                    self._watch_at = 0.0  # It may have been disabled.
+            notify(webhooks_attempted, Endpoint, attempts=attempts)
+
+    def _keep_leases(self) -> None:
+        """Renew the leases, and halt the endpoints that were changed, deleted or taken over."""
+        now = monotonic()
+        is_renewing = now >= self._renew_at
+        if not self._turns or not (is_renewing or now >= self._watch_at):
+            return
+        if is_renewing:
+            self._schedule.extend(self._turns, self._lease)
+            held = [each for turn in self._turns.values() for each in turn.held.values()]
+            for chunk in chunks(held):
+                self._store.extend(chunk, self._lease.seconds)
+        revisions = self._schedule.revisions(self._turns, self._lease)
+        for endpoint_id, turn in self._turns.items():
+            if revisions.get(endpoint_id) != turn.target.revision:
+                turn.channel.is_halted = True
+            elif is_renewing:
+                turn.channel.send_until = now + self._slack
+        self._watch_at = now + _WATCH
+        if is_renewing:
+            self._renew_at = now + self._slack / 3
+
+    def _halt(self, *, everything: bool) -> None:
+        """Give back the deliveries that will not be sent in this turn."""
+        now, is_full = monotonic(), len(self._turns) >= self._settings.concurrency
+        for turn in self._turns.values():
+            if (
+                everything
+                or turn.channel.is_halted
+                or turn.channel.not_before > now + _SHORT_WAIT
+                or (is_full and now > turn.began_at + _FAIR_TURN)
+            ):
+                self._unreleased += turn.take_back()
+        for chunk in chunks(self._unreleased):
+            self._store.release(chunk)
+        self._unreleased = []
+
+    def _refill(self, turns: list[Turn]) -> None:
+        for turn in turns:
+            turn.refill()
+            if turn.channel.queue and len(turn.channel.tasks) < turn.channel.window:
+                self._dispatcher.start(turn.channel)
+
+    def _release(self) -> None:
+        now, shortest = monotonic(), self._outbox.poll_interval[0].total_seconds()
+        # Deliveries that are due but cannot be claimed still have the lease of a sender that died.
+        waits = {
+            endpoint_id: turn.channel.not_before - now if turn.has_claimed else shortest
+            for endpoint_id, turn in self._turns.items()
+            if turn.is_over
+        }
+        if waits:
+            self._schedule.release(waits, self._lease)
+            for endpoint_id in waits:
+                self._dispatcher.retire(self._turns.pop(endpoint_id).channel)
+            self._look_at, self._poll = min(self._look_at, now + min(waits.values())), 0.0
+
+    def _acquire(self) -> None:
+        now = monotonic()
+        if now < self._look_at:
+            return
+        if now >= self._sweep_at:
+            self._database.refresh_connection()
+            self._schedule.sweep()
+            self._sweep_at = now + _SWEEP
+        self._alarm.listen()
+        due, has_more = self._choose()
+        shortest, longest = (each.total_seconds() for each in self._outbox.poll_interval)
+        self._poll = shortest if due else min(max(2 * self._poll, shortest), longest)
+        self._look_at = 0.0 if has_more else now + self._poll
+        self._is_idle = not due and not self._turns
+        if due:
+            self._begin(due)
+
+    def _choose(self) -> tuple[list[int], bool]:
+        """Return the ids of the endpoints to lease next, and whether to look again at once."""
+        room = min(self._settings.concurrency - len(self._turns), _NEW_TURNS)
+        if room <= 0:
+            return [], False
+        # Half of the sender is reserved for endpoints whose last request succeeded.
+        failing = sum(turn.channel.failures > 0 for turn in self._turns.values())
+        for_failing = self._settings.concurrency // 2 - failing
+        due = self._schedule.due().exclude(pk__in=list(self._turns))
+        if for_failing <= 0:
+            due = due.filter(failures=0)
+        found, chosen = list(due.values_list("pk", "failures")[:room]), []
+        for endpoint_id, failures in found:
+            for_failing -= failures > 0
+            if failures == 0 or for_failing >= 0:
+                chosen.append(endpoint_id)
+        return chosen, len(found) == room
+
+    def _begin(self, ids: list[int]) -> None:
+        """Lease the endpoints, and start a turn for each one that can get requests."""
+        leased_at, leased = monotonic(), self._schedule.acquire(ids, self._lease)
+        targets, errors = read_targets(leased)
+        waits = dict.fromkeys(errors, KEY_WAIT.total_seconds())
+        for endpoint_id, error in errors.items():
+            leased.filter(pk=endpoint_id).update(last_error=UNREADABLE)
+            logger.error(
+                "The URL or the secrets of webhook endpoint %d could not be decrypted (%s).",
+                endpoint_id,
+                class_name(error),
+                extra={"event": "webhook_unreadable", "endpoint_id": endpoint_id},
+            )
+        if not self._turns:
+            self._renew_at, self._watch_at = leased_at + self._slack / 3, leased_at + _WATCH
+        turns = []
+        for target in targets:
+            if target.state == EndpointState.ACTIVE:
+                turn = self._turns[target.id] = Turn(self._store, self._lease, target)
+                turn.channel.send_until = leased_at + self._slack
+                turns.append(turn)
+                continue
+            waits[target.id] = self._look_at = 0.0
+            if target.state == EndpointState.DISABLED:
+                record_missed(self._store, target.id)
+        self._refill(turns)
+        if waits:
+            self._schedule.release(waits, self._lease)
+
+
+class _Alarm:
+    """Lets the sender sleep until the dispatcher's thread rings, or the database announces new deliveries."""
+
+    def __init__(self, listener: WorkListener | None) -> None:
+        self._listener = listener
+        self._is_listening = False
+        self._ear, self._bell = socket.socketpair()
+        self._ear.setblocking(False)
+        self._bell.setblocking(False)
+
+    def ring(self) -> None:
+        """End the current or the next sleep. Any thread may call this."""
+        with suppress(BlockingIOError):
+            self._bell.send(b"x")
+
+    def listen(self) -> None:
+        """Forget earlier announcements. Call this before looking for work."""
+        self._is_listening = self._listener is not None and self._listener.prepare()
+
+    def sleep(self, seconds: float) -> bool:
+        """Sleep for at most this long. Return whether new deliveries were announced."""
+        is_announced = False
+        if self._listener is not None and self._is_listening:
+            is_announced = self._listener.wait(seconds, self._ear.fileno())
+        elif seconds > 0:
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._ear, selectors.EVENT_READ)
+                selector.select(seconds)
+        with suppress(BlockingIOError):
+            self._ear.recv(65536)
+        return is_announced
+
+    def close(self) -> None:
+        """Close the sockets and the listener's connection."""
+        self._ear.close()
+        self._bell.close()
+        if self._listener is not None:
+            self._listener.close()

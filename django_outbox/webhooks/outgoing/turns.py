@@ -1,0 +1,144 @@
+"""A turn is the time for which a sender has leased an endpoint. It keeps the endpoint's channel supplied."""
+
+from __future__ import annotations
+
+import logging
+from datetime import timedelta
+from math import ceil
+from time import monotonic
+from typing import Final
+
+from django_outbox.databases.claims import Lease
+from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
+from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, KeyDestroyed
+from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.logs import class_name
+from django_outbox.models import DeliveryStatus
+from django_outbox.webhooks.outgoing.dispatch import Channel, Job
+from django_outbox.webhooks.outgoing.payloads import body_builder
+from django_outbox.webhooks.outgoing.targets import Target
+
+logger = logging.getLogger("django_outbox.webhooks")
+
+#: How long work waits if a key is missing or the key service is down.
+KEY_WAIT: Final = timedelta(seconds=30)
+_FIRST_BATCH, _LARGEST_BATCH = 8, 512
+#: The bytes of one claim. No more is claimed while this much is waiting.
+_BATCH_BYTES: Final = 1024 * 1024
+#: A claim should last for about this many seconds.
+_BATCH_SECONDS: Final = 0.5
+#: Seconds between two claims while requests are in flight and nothing else was due.
+_CLAIM_AGAIN: Final = 0.2
+
+
+class Turn:
+    """One leased endpoint, and the deliveries that were claimed for it."""
+
+    def __init__(self, store: DeliveryStore, lease: Lease, target: Target) -> None:
+        self.target, self.channel = target, Channel(target)
+        self.began_at = monotonic()
+        self.held: dict[int, ClaimedDelivery] = {}
+        """The deliveries that are queued, in flight, or have a result that is not yet recorded."""
+        self.has_claimed = False
+        self.is_unhealthy = target.failures > 0 or target.is_failing
+        """Whether the endpoint's row may record failures, which a success has to clear."""
+        self._store, self._lease = store, lease
+        self._build = body_builder(target.personal_fields)
+        self._batch = 1 if target.failures else _FIRST_BATCH
+        self._claimed_at = self.began_at
+        self._is_drained = False
+        self._may_unblock = target.ordered
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the endpoint can be released."""
+        return not self.held and (self._is_drained or self.channel.is_halted)
+
+    def settled(self, delivery: ClaimedDelivery) -> None:
+        """Take note that the result of a delivery has been recorded."""
+        self.held.pop(delivery.id, None)
+        if delivery.ordering_key is not None:
+            self._may_unblock, self._is_drained = True, False
+
+    def take_back(self) -> list[ClaimedDelivery]:
+        """Start no more requests, and return the deliveries that the caller has to release."""
+        return [self.held.pop(job.delivery.id) for job in self.channel.take_back()]
+
+    def refill(self) -> None:
+        """Claim deliveries if the channel is about to run out of them."""
+        if not self._needs_more():
+            return
+        rows = self._next_batch()
+        if self._may_unblock:
+            self._unblock()
+        claimed = self._claim(rows)
+        if not claimed and not self.has_claimed and not self.target.ordered:
+            self._unblock()  # The endpoint may have been ordered earlier.
+            claimed = self._claim(rows)
+        self.has_claimed |= bool(claimed)
+        self._claimed_at, self._is_drained = monotonic(), len(claimed) < rows
+        self.channel.low_water = 0 if self._is_drained else rows // 2
+        for delivery in claimed:
+            if delivery.id not in self.held and (job := self._job(delivery)):
+                self.held[delivery.id] = delivery
+                self.channel.queue.append(job)
+
+    def _needs_more(self) -> bool:
+        channel = self.channel
+        if channel.is_halted or len(channel.queue) > channel.low_water:
+            return False
+        if self._is_drained:
+            has_room = 0 < len(self.held) < channel.window
+            return has_room and monotonic() >= self._claimed_at + _CLAIM_AGAIN
+        if channel.low_water == 0 and len(self.held) >= channel.window:
+            return False
+        return sum(len(job.body) for job in channel.queue.copy()) < _BATCH_BYTES
+
+    def _next_batch(self) -> int:
+        """Return how many deliveries to claim: many for a fast endpoint, and few for a slow one."""
+        if self.has_claimed and not self.channel.failures:
+            lasted = monotonic() - self._claimed_at
+            if lasted < _BATCH_SECONDS and not self._is_drained:
+                self._batch = min(self._batch * 2, _LARGEST_BATCH)
+            elif lasted > 4 * _BATCH_SECONDS:
+                self._batch //= 2
+        self._batch = max(self._batch, self.channel.window)
+        rate = self.target.rate_limit
+        return self._batch if rate is None else min(self._batch, ceil(rate))
+
+    def _claim(self, rows: int) -> list[ClaimedDelivery]:
+        lane = Lane(self.target.id, "", "", 0, 0.0)
+        return self._store.claim(lane, rows, _BATCH_BYTES, self._lease)
+
+    def _unblock(self) -> None:
+        while self._store.unblock(self.target.id):
+            pass
+        self._may_unblock = False
+
+    def _job(self, delivery: ClaimedDelivery) -> Job | None:
+        """Return the request for a delivery. If there can be none, settle the delivery and return None."""
+        message, store = delivery.message, self._store
+        if message is None:
+            reason = "the message is no longer in the outbox"
+            store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason)
+        else:
+            try:
+                return Job(delivery, str(message.id), self._build(message))
+            except (EncryptionError, UnknownTenant, ValueError, RecursionError) as error:
+                self._unsendable(delivery, error)
+        self.settled(delivery)
+        return None
+
+    def _unsendable(self, delivery: ClaimedDelivery, error: Exception) -> None:
+        reason = f"the payload could not be read ({class_name(error)})"
+        is_final = isinstance(error, DecryptionFailed | KeyDestroyed)
+        if is_final or not isinstance(error, EncryptionError):
+            self._store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason)
+        else:  # This is not the endpoint's fault, so no attempt is counted.
+            self._store.retry(delivery, KEY_WAIT, delivery.failures, reason)
+        logger.error(
+            "An event was not sent to webhook endpoint %d: %s.",
+            self.target.id,
+            reason,
+            extra={"event": "webhook_unreadable", "endpoint_id": self.target.id},
+        )
