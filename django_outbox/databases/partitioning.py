@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from django.apps import apps
 from django.db import OperationalError, ProgrammingError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
@@ -62,6 +63,11 @@ WITH moved AS (
 INSERT INTO {leaf} SELECT * FROM moved
 """
 _KEPT = "EXISTS (SELECT FROM {leaf} WHERE status = '{status}' {younger})"
+_DELIVERED = """
+EXISTS (SELECT FROM {deliveries} AS delivery JOIN {leaf} USING (message_id) WHERE {condition})
+"""
+#: The deliveries that need their message. Each condition has an index.
+_NEEDING = ("delivery.status = 'pending'", "delivery.status IN ('blocked', 'dead')")
 _YOUNGER = "AND {column} >= statement_timestamp() - %s * INTERVAL '1 second'"
 #: For each status, the column from which the retention period is measured.
 _AGED_BY = {"published": "published_at", "discarded": "available_at", "dead": "available_at"}
@@ -146,12 +152,17 @@ class Partitions:
 
         ``retention`` maps each status to its retention period, where None means forever. If
         ``retention`` itself is None, only empty partitions are returned. Pending messages are
-        always kept.
+        always kept, and so are messages that have a delivery.
         """
         now = read_clock(self._alias)
         over = [each for each in self.all() if each.ends is not None and each.ends <= now]
         with self._connection.cursor() as cursor:
-            return [each.name for each in over if not self._keeps(cursor, each.name, retention)]
+            return [
+                each.name
+                for each in over
+                if not self._keeps(cursor, each.name, retention)
+                and not self._has_deliveries(cursor, each.name, "TRUE")
+            ]
 
     def rows_of(self, names: Collection[str]) -> Q:
         """Return a filter for the rows that are stored in the named partitions."""
@@ -174,10 +185,21 @@ class Partitions:
         """
         with self._unless_locked(name) as cursor:
             cursor.execute(f"LOCK TABLE ONLY {self._table} IN ACCESS EXCLUSIVE MODE")
-            if not self._keeps(cursor, name, retention):
+            if not self._keeps(cursor, name, retention) and not any(
+                self._has_deliveries(cursor, name, condition) for condition in _NEEDING
+            ):
                 cursor.execute(f"DROP TABLE {self._quoted(name)}")
                 return True
         return False
+
+    def _has_deliveries(self, cursor: CursorWrapper, name: str, condition: str) -> bool:
+        table = self._quoted(apps.get_model(_LABEL, "Delivery")._meta.db_table)
+        cursor.execute("SELECT to_regclass(%s)", [table])
+        if cursor.fetchone()[0] is None:
+            return False
+        exists = _DELIVERED.format(deliveries=table, leaf=self._quoted(name), condition=condition)
+        cursor.execute(f"SELECT {exists}")
+        return bool(cursor.fetchone()[0])
 
     def _keeps(
         self,

@@ -88,7 +88,8 @@ def delete(deliveries: QuerySet[Delivery]) -> int:
         with database.transaction():
             gone = chunk.filter(~_OPEN, ~blocking, may_unblock=False).select_for_update()
             ids = list(gone.values_list("id", flat=True))
-            count += Delivery.objects.using(database.alias).filter(id__in=ids).delete()[0]
+            Delivery.objects.using(database.alias).filter(id__in=ids).only("id").delete()
+            count += len(ids)
     return count
 
 

@@ -7,13 +7,15 @@ from contextlib import suppress
 from typing import Any, Final
 
 from django.db import connections, router
+from django.db.models import QuerySet
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.encryption.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.models import Destination, DestinationKind
+from django_outbox.models import Delivery, Destination, DestinationKind
 from django_outbox.routing import covers, may_subscribe, overlap
 
 DATABASE_PUBLISHER: Final = "django_outbox.publishers.database.DatabasePublisher"
@@ -41,6 +43,11 @@ def uses_deliveries(settings: OutboxSettings) -> bool:
     return has_several or bool(delivering_publishers(settings))
 
 
+def has_deliveries(alias: str) -> bool:
+    """Return whether this database has the table of deliveries."""
+    return connections[alias].vendor != "mongodb" and has_table(Delivery, alias)
+
+
 def routed_consumers() -> list[Consumer]:
     """Return the declared consumers that handle a topic which is routed to the database publisher."""
     aliases = database_publishers()
@@ -62,6 +69,12 @@ def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:
             if not covers(earlier, pattern):
                 return True
     return False
+
+
+def stored_consumers(using: str | None = None) -> QuerySet[Destination]:
+    """Return the stored consumers of this database, by default the outbox's."""
+    stored = Destination.objects.using(using or outbox_alias())
+    return stored.filter(kind=DestinationKind.CONSUMER)
 
 
 def store_consumers(

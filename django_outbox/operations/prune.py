@@ -1,6 +1,6 @@
 """Delete settled messages and inbox rows whose retention period has ended.
 
-Pending messages are never deleted. Only one process prunes a database at a time. It skips locked
+Pending messages are never deleted, and neither are messages that a delivery needs. Only one process prunes a database at a time. It skips locked
 rows and uses short transactions, so it does not block relays, producers or consumers. An
 interruption does not undo completed deletions. If an archive is configured, messages are archived
 before they are deleted.
@@ -10,15 +10,15 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from time import monotonic
 from typing import Any
 
 from django.db import Error as DatabaseError
 from django.db import connections, router
-from django.db.models import Q, QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
@@ -26,6 +26,8 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.encryption.locations import (
     database_identity,
     has_table,
@@ -35,6 +37,8 @@ from django_outbox.encryption.locations import (
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.models import (
     ConsumerProcess,
+    Delivery,
+    DeliveryStatus,
     ExternalCall,
     MessageKey,
     OutboxMessage,
@@ -59,6 +63,12 @@ ARCHIVE_BYTES = 32 * 1024 * 1024
 #: deleted individually.
 _HELD_UP = timedelta(days=7)
 _STATUSES = {"published": Status.PUBLISHED, "discarded": Status.DISCARDED, "dead": Status.DEAD}
+#: The key of ``OUTBOX["RETENTION"]`` that applies to the deliveries with each status.
+_DELIVERY_STATUSES = {
+    "published": DeliveryStatus.DONE,
+    "discarded": DeliveryStatus.DISCARDED,
+    "dead": DeliveryStatus.DEAD,
+}
 _NONE = Q(pk__in=())
 _INBOX = (ProcessedMessage, ExternalCall, StoredResponse, TaskRun)
 
@@ -83,6 +93,9 @@ class Pruned:
     """False if the time limit was reached before all expired rows were deleted."""
     consumer_processes: int = field(default=0, kw_only=True)
     message_keys: int = 0
+    deliveries: int = 0
+    others: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """The numbers of rows of optional apps, such as webhooks, by name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +105,24 @@ class _DueRows:
     name: str
     due: QuerySet[Any]
     archive: ArchiveInUse | None = None
+    resumes_at: str = ""
+    """The column by which the rows are ordered, if many rows in that order may have to be skipped.
+
+    Each chunk then starts where the previous one ended, instead of skipping those rows again.
+    """
+
+
+_registered: dict[str, Callable[[str], QuerySet[Any] | None]] = {}
+
+
+def register_expired(name: str, expired: Callable[[str], QuerySet[Any] | None]) -> None:
+    """Make pruning delete the rows of another table. Call this in an app's ``ready()``.
+
+    ``name``: what the rows are called in ``Pruned.others`` and in the command's output.
+    ``expired``: takes the alias of the outbox's database, and returns the rows to delete in the order of an
+    index, or None.
+    """
+    _registered[name] = expired
 
 
 def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int = CHUNK) -> Pruned:
@@ -117,15 +148,23 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
             if not is_alone:
                 others_at_work = True
                 return
+            delivers = alias == outbox_alias() and has_deliveries(alias)
+            # Deliveries go first, because a message stays for as long as it has any.
+            for rows in _due_deliveries(alias) if delivers else ():
+                if dry_run:
+                    counts[rows.name] += rows.due.count()
+                else:
+                    is_complete &= _delete(rows, chunk, ends, counts)
             months, dropped = _months(alias), _NONE
             if months is not None:
                 names = _drop_months(months, archive is not None, dry_run=dry_run)
                 partitions += len(names)
                 dropped = months.rows_of(names) if dry_run else _NONE
-            for rows in _due_rows(alias, archive, is_partitioned=months is not None):
+            for due_rows in _due_rows(alias, archive, is_partitioned=months is not None):
+                is_message = due_rows.due.model is OutboxMessage
+                rows = _not_needed(due_rows, dry_run) if is_message and delivers else due_rows
                 if dry_run:
                     # Do not count rows that would be removed by dropping their partition.
-                    is_message = rows.due.model is OutboxMessage
                     due = rows.due.exclude(dropped) if is_message else rows.due
                     counts[rows.name] += due.count()
                 else:
@@ -136,8 +175,13 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
     finally:
         if not dry_run:
             send_messages_pruned(dict(counts))
+    others = {name: counts.pop(name) for name in _registered if name in counts}
     return Pruned(
-        **counts, partitions=partitions, others_at_work=others_at_work, is_complete=is_complete
+        **counts,
+        partitions=partitions,
+        others_at_work=others_at_work,
+        is_complete=is_complete,
+        others=others,
     )
 
 
@@ -235,6 +279,42 @@ def _drop_months(months: Partitions, is_archived: bool, *, dry_run: bool) -> lis
     return [name for name in names if months.drop(name, kept)]
 
 
+def _due_deliveries(alias: str) -> Iterator[_DueRows]:
+    for expired in _expired_deliveries():
+        due = Delivery.objects.using(alias).filter(expired).order_by("finished_at")
+        yield _DueRows("deliveries", due, resumes_at="finished_at")
+
+
+def _expired_deliveries() -> Iterator[Q]:
+    """Yield a condition for the expired deliveries of each status."""
+    # A relay may repeat the fan-out of a pending or dead message, and would create the delivery again.
+    may_repeat = OutboxMessage.objects.filter(
+        message_id=OuterRef("message_id"), status__in=(Status.PENDING, Status.DEAD)
+    )
+    for name, status in _DELIVERY_STATUSES.items():
+        age: timedelta | None = getattr(outbox_settings().retention, name)
+        if age is not None:
+            yield Q(~Exists(may_repeat), status=status, finished_at__lt=DatabaseNow() - age)
+
+
+def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
+    """Leave out the messages that still have a delivery."""
+    deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"))
+    if messages.name == "dead":
+        # Its finished deliveries are waiting for the message to be deleted first.
+        finished = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
+        deliveries = deliveries.exclude(status__in=finished)
+        if (age := outbox_settings().retention.dead) is not None:
+            deliveries = deliveries.exclude(
+                status=DeliveryStatus.DEAD, finished_at__lt=DatabaseNow() - age
+            )
+    elif dry_run:
+        for expired in _expired_deliveries():
+            deliveries = deliveries.exclude(expired)
+    resumes_at = "published_at" if messages.name == "published" else "id"
+    return replace(messages, due=messages.due.filter(~Exists(deliveries)), resumes_at=resumes_at)
+
+
 def _due_rows(
     alias: str, archive: ArchiveInUse | None, *, is_partitioned: bool
 ) -> Iterator[_DueRows]:
@@ -261,6 +341,9 @@ def _due_rows(
             yield _DueRows("consumer_processes", gone.order_by("id"))
         if database_for(alias).vendor != "mongodb" and has_table(MessageKey, alias):
             yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
+        for name, expired in _registered.items():
+            if (due := expired(alias)) is not None:
+                yield _DueRows(name, due)
     if retention.processed is not None:
         processed = ProcessedMessage.objects.using(alias).older_than(retention.processed)
         yield _DueRows("processed", processed.order_by("processed_at"))
@@ -281,7 +364,13 @@ def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
 
 def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]) -> bool:
     """Delete the expired rows in chunks. Return False if the time limit was reached first."""
+    every_row = rows.due
     while ends is None or monotonic() < ends:
+        if rows.resumes_at:
+            first = rows.due.values_list(rows.resumes_at, flat=True).first()
+            if first is None:
+                return True
+            rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": first}))
         gone, may_find_more = _delete_chunk(rows, chunk)
         counts[rows.name] += gone
         if gone == 0 or not may_find_more:
@@ -291,19 +380,22 @@ def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]
 
 def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
     """Delete one chunk of expired rows. Return their number and whether more may remain."""
+    if rows.due.model is Delivery:
+        due = list(rows.due.values_list("pk", flat=True)[:chunk])
+        return changes.delete(rows.due.filter(pk__in=due)), len(due) == chunk
     if rows.archive is None:
-        gone = _delete_rows(rows.due[:chunk])
+        gone = _delete_rows(rows.due, chunk, rechecks=bool(rows.resumes_at))
         return gone, gone == chunk
     # The archive may be slow, so no transaction is open while it runs. A row that changes in the
     # meantime no longer matches the filter and is not deleted.
     sizes = list(rows.due.values_list("pk", "size")[:chunk])
     ids = next(parts_by_size(sizes, ARCHIVE_BYTES), [])
     archived = rows.archive.keep(rows.due.filter(pk__in=ids))
-    gone = _delete_rows(rows.due.filter(pk__in=archived))
+    gone = _delete_rows(rows.due.filter(pk__in=archived), chunk, rechecks=bool(rows.resumes_at))
     return gone, len(sizes) == chunk or len(ids) < len(sizes)
 
 
-def _delete_rows(due: QuerySet[Any]) -> int:
+def _delete_rows(due: QuerySet[Any], most: int, *, rechecks: bool) -> int:
     database = database_for(due.db)
     # First lock the rows in index order, then delete them by id. A DELETE with the condition itself
     # would wait for locked rows, and two such statements could deadlock.
@@ -313,7 +405,10 @@ def _delete_rows(due: QuerySet[Any]) -> int:
     def delete() -> int:
         with database.transaction() as cursor:
             database.walk_indexes(cursor)
-            ids = sorted(locked.all())
+            ids = sorted(locked[:most])
+            if ids and rechecks:
+                # A replay may have created a delivery between this statement's snapshot and its lock.
+                ids = sorted(due.filter(pk__in=ids).values_list("pk", flat=True))
             if ids:
                 # With a receiver of delete signals Django loads the rows: load only their keys.
                 rows = due.model._base_manager.using(due.db).filter(pk__in=ids)

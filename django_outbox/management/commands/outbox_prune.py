@@ -44,8 +44,10 @@ class Command(BaseCommand):
             f" {pruned.processed} inbox rows, {pruned.external_calls} external calls,"
             f" {pruned.responses} stored responses, {pruned.task_runs} results of tasks."
         )
-        if pruned.message_keys:
-            self.stdout.write(f"{verb}: {pruned.message_keys} message keys.")
+        rare = {"message_keys": pruned.message_keys, "deliveries": pruned.deliveries}
+        for name, number in {**rare, **pruned.others}.items():
+            if number:
+                self.stdout.write(f"{verb}: {number} {name.replace('_', ' ')}.")
         if pruned.partitions:
             verb = "would be dropped" if options["dry_run"] else "were dropped"
             self.stdout.write(f"Monthly partitions that {verb}: {pruned.partitions}.")
