@@ -1,12 +1,13 @@
 """The admin page that lists, requeues and discards the dead letters of this service's consumers.
 
-Only the queues named in the settings are accessible, because the broker may also have the queues of
-other services.
+On a broker, only the queues named in the settings are accessible, because it may also have the queues
+of other services.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
@@ -24,17 +25,14 @@ from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
-from django_outbox.consumers.dead_letters import DeadLetterStore, Decision
+from django_outbox.consumers.dead_letters import Decision
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
 from django_outbox.exceptions import OutboxError
 from django_outbox.messages import Message
-from django_outbox.operations.dead_letters import (
-    change,
-    content,
-    dead_letters,
-    find,
-    shortfall,
-)
+from django_outbox.operations.dead_letter_stores import AllDeadLetters
+from django_outbox.operations.dead_letters import SearchableStore, content, shortfall
 from django_outbox.operations.selection import Selection
 
 
@@ -73,6 +71,8 @@ class LetterForm(FilterForm):
 #: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
 #: it does not ask for a reason.
 _REVEAL = "reveal"
+#: An action on all matching dead letters starts no further chunk after this many seconds.
+_SECONDS = 5.0
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
@@ -90,21 +90,24 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         ],
     }
     try:
-        store = dead_letters()
-        queues = store.queues()
+        stores = AllDeadLetters()
+        queues = stores.queues()
         if selection is not None and queues:
             queue, letter_id = form.cleaned_data["queue"] or queues[0], form.cleaned_data["id"]
             if queue not in queues:
                 raise Http404
+            store = stores.store_of(queue)
             if revealed:
                 _audit_reveal(admin, request, queue, letter_id)
             elif request.method == "POST":
-                return _apply(admin, request, store, queue)
+                return _apply(admin, request, store, queue, selection)
             if letter_id:
                 selection = replace(selection, message_ids=(letter_id,))
             # Add the links to the other queues first, so that they appear even if this one fails.
-            context |= {"queue": queue, "numbers": store.count(queues)}
-            context["found"] = found = find(store, queue, selection, with_bodies=bool(letter_id))
+            context |= {"queue": queue, "numbers": stores.count(queues)}
+            context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
+            if found.is_paged:
+                context["shown_at"] = read_clock(outbox_alias()).isoformat()
             context["shown"] = ",".join(str(letter.id) for letter in found.letters)
             if letter_id:
                 pages = [(each, content(each, _masked)) for each in found.letters]
@@ -140,7 +143,11 @@ def _audit_reveal(
 
 
 def _apply(
-    admin: MessagesAdmin, request: HttpRequest, store: DeadLetterStore, queue: str
+    admin: MessagesAdmin,
+    request: HttpRequest,
+    store: SearchableStore,
+    queue: str,
+    filters: Selection,
 ) -> HttpResponse:
     """Write the audit log, then requeue or discard the selected dead letters."""
     name = request.POST.get("action", "")
@@ -150,22 +157,45 @@ def _apply(
     chosen = request.POST.getlist(ACTION_CHECKBOX_NAME)
     if "everything" in request.POST:  # that was shown, and nothing that came later
         chosen = request.POST.get("shown", "").split(",")
-    if not form.is_valid() or not chosen:
+    takes_all = "everything" in request.POST and "shown_at" in request.POST
+    if not form.is_valid() or not (chosen or takes_all):
         admin.message_user(
             request, _("Select at least one dead letter and enter a reason."), messages.WARNING
         )
         return HttpResponseRedirect(request.get_full_path())
-    try:
-        selection = Selection(message_ids=tuple(map(UUID, chosen)))
-    except ValueError:
-        raise BadRequest("The id of the dead letter is not a valid UUID.") from None
-    which = f"{queue}: {', '.join(chosen)}"
+    selection = _until(filters, request.POST["shown_at"]) if takes_all else _by_ids(chosen)
+    which = f"{queue}: {selection.describe() if takes_all else ', '.join(chosen)}"
     audit_selection(request, which, str(action.title), form.cleaned_data["reason"])
-    visit = change(store, queue, selection, action.decision)
+    visit = store.change(queue, selection, action.decision, seconds=_SECONDS)
     done = visit.requeued + visit.discarded
     admin.message_user(request, action.done % done, messages.SUCCESS if done else messages.WARNING)
     if problem := shortfall(queue, visit):
         admin.message_user(request, problem, messages.ERROR)
+    elif takes_all and visit.seen < visit.total:
+        text = _("Dead letters that remain: %d. Repeat the action, or use outbox_dead_letters.")
+        admin.message_user(request, text % (visit.total - visit.seen), messages.WARNING)
     left = request.GET.copy()
     left.pop("id", None)
+    left.pop("after", None)
     return HttpResponseRedirect(f"{request.path}?{left.urlencode()}")
+
+
+def _by_ids(chosen: list[str]) -> Selection:
+    try:
+        return Selection(message_ids=tuple(map(UUID, chosen)))
+    except ValueError:
+        raise BadRequest("The id of the dead letter is not a valid UUID.") from None
+
+
+def _until(filters: Selection, shown_at: str) -> Selection:
+    """Return the dead letters that matched the page's filters at the time when it was shown."""
+    try:
+        until = datetime.fromisoformat(shown_at).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise BadRequest("The time at which the page was shown is not valid.") from None
+    return Selection(
+        topics=filters.topics,
+        error=filters.error,
+        since=filters.since,
+        until=min(until, filters.until.astimezone(UTC)) if filters.until else until,
+    )

@@ -7,8 +7,8 @@ in one transaction. The receiver acknowledges the message after that commit.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import reduce
@@ -19,7 +19,7 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 from django.core.cache import BaseCache, caches
 from django.db import Error as DatabaseError
 from django.db import connections
-from django.db.models import Q, QuerySet
+from django.db.models import F, Q, QuerySet
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -64,6 +64,7 @@ from django_outbox.tenants import (
     scoped_id,
     scoped_name,
     sharing_tenant,
+    tenant_of,
     unscoped,
 )
 
@@ -387,6 +388,11 @@ class InboxTable:
         with database.atomic():
             database.insert_new(consumer, (row,))
 
+    def remove(self, consumer: str, message_ids: Collection[UUID]) -> None:
+        """Delete the inbox rows of these messages."""
+        rows = ProcessedMessage.objects.using(self.alias)
+        rows.filter(consumer=consumer, message_id__in=message_ids).delete()
+
 
 @dataclass(frozen=True, slots=True)
 class InboxCache:
@@ -412,6 +418,10 @@ class InboxCache:
         timeout = self.keep.total_seconds() if self.keep else None
         self.cache.set(self._key(consumer, row["message_id"]), 1, timeout)
 
+    def remove(self, consumer: str, message_ids: Collection[UUID]) -> None:
+        """Delete these message ids from the cache."""
+        self.cache.delete_many([self._key(consumer, each) for each in message_ids])
+
     @staticmethod
     def _key(consumer: str, message_id: object) -> str:
         # Hash the consumer name, because it may contain characters that memcached rejects in a key.
@@ -425,6 +435,30 @@ def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
     if mode is Mode.SEEN and settings.consumers.seen_in == "cache":
         return InboxCache(caches[settings.consumers.cache], settings.retention.processed)
     return InboxTable(alias)
+
+
+def forget(declared: Consumer, messages: Sequence[Message]) -> None:
+    """Remove the messages from the consumer's inbox, so that its handler runs for them again.
+
+    With ``drop_stale``, only the latest message of an aggregate runs again. The others are still stale.
+    """
+    by_tenant: dict[str | None, list[Message]] = defaultdict(list)
+    for message in messages:
+        by_tenant[tenant_of(message)].append(message)
+    for group in by_tenant.values():
+        # The worker reports an unknown tenant when it gets the message.
+        with suppress(UnknownTenant), in_tenant_of(group[0]):
+            alias, name = inbox_alias(declared), inbox_name(declared)
+            received = [unscoped(each.identified()) for each in group]
+            for each in filter(_has_sequence, received) if declared.drop_stale else ():
+                kind, identifier = _aggregate(each)
+                _cursors(alias, name).filter(
+                    aggregate_type=kind, aggregate_id=identifier, sequence=each.sequence
+                ).update(sequence=F("sequence") - 1)
+            ids = {
+                each for message in received for each in (message.id, message.unbound_id) if each
+            }
+            inbox_for(alias, declared.mode).remove(name, ids)
 
 
 def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) -> set[UUID]:

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from django.db.models import Case, Q, QuerySet, Value, When
+from django.db.models import Case, Q, QuerySet, TextField, Value, When
+from django.db.models.functions import Concat
 
 from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.clock import DatabaseNow
@@ -64,9 +65,15 @@ def reset(deliveries: QuerySet[Delivery]) -> int:
     return _update(deliveries, ~_OPEN, _REOPENED)
 
 
-def discard(deliveries: QuerySet[Delivery]) -> int:
-    """Discard dead deliveries, and open ones whose handler is not running. Their successors then proceed."""
-    return _update(deliveries, Q(status=DeliveryStatus.DEAD) | (_OPEN & _NOT_RUNNING), _DISCARDED)
+def discard(deliveries: QuerySet[Delivery], note: str = "") -> int:
+    """Discard dead deliveries, and open ones whose handler is not running. Their successors then proceed.
+
+    ``note`` is added to ``last_error`` on a line of its own, so it must not contain personal data.
+    """
+    values = dict(_DISCARDED)
+    if note:
+        values["last_error"] = Concat("last_error", Value(f"\n{note}"), output_field=TextField())
+    return _update(deliveries, Q(status=DeliveryStatus.DEAD) | (_OPEN & _NOT_RUNNING), values)
 
 
 def cancel(deliveries: QuerySet[Delivery], reason: str = "cancelled") -> int:

@@ -77,6 +77,16 @@ def stored_consumers(using: str | None = None) -> QuerySet[Destination]:
     return stored.filter(kind=DestinationKind.CONSUMER)
 
 
+def unstored_patterns(using: str | None = None) -> dict[str, list[str]]:
+    """Return the patterns that the code declares but the database does not have yet, by consumer."""
+    stored = dict(stored_consumers(using).values_list("name", "patterns"))
+    missing = {
+        each.name: sorted(set(each.patterns) - set(stored.get(each.name, ())))
+        for each in routed_consumers()
+    }
+    return {name: patterns for name, patterns in missing.items() if patterns}
+
+
 def store_consumers(
     consumers: Iterable[Consumer] | None = None, *, using: str | None = None
 ) -> list[Destination]:

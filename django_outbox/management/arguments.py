@@ -25,6 +25,7 @@ from django_outbox.logs import messages_in_words
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import Status
 from django_outbox.operations.changes import Action, Changed, Progress
+from django_outbox.operations.dead_deliveries import DeadDeliveries
 from django_outbox.operations.search import Search
 from django_outbox.operations.selection import Selection
 from django_outbox.routing import pattern_regex
@@ -293,6 +294,7 @@ class ActionCommand(OutboxCommand):
                 is_tried=self.action.is_for_tried,
                 on_progress=progress.looked_through,
             )
+            self._mention_dead_deliveries(selection)
             if options["dry_run"]:
                 self._preview(selection, search, options)
                 return
@@ -323,6 +325,18 @@ class ActionCommand(OutboxCommand):
     ) -> Counter[MessageGroup]:
         """Return the number of messages in each group that the command would change."""
         return found
+
+    def _mention_dead_deliveries(self, selection: Selection) -> None:
+        """Name the command for dead deliveries, whose messages are published and so are not selected."""
+        if Status.DEAD not in selection.statuses:
+            return
+        if selection.aggregate_type or selection.aggregate_id or selection.correlation_id:
+            return  # Dead letters cannot be selected by these.
+        if number := DeadDeliveries.stored_in(outbox_alias()).count_matching(selection):
+            self.stderr.write(
+                f"Dead deliveries that also match: {number:,}. This command does not change them."
+                f" Run outbox_dead_letters --{self.action.name} with the same filters."
+            )
 
     def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
         found: Counter[MessageGroup] = Counter()

@@ -12,6 +12,8 @@ from django.db.models.functions import Concat, Least
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.models import OutboxMessageQuerySet, Status
 from django_outbox.operations.search import Search
 from django_outbox.operations.selection import Selection, every_message
@@ -57,8 +59,13 @@ def discard(
     The reason is appended to ``last_error`` on a new line, so it must not contain personal data.
     The retention period of a discarded message starts now.
     """
-    line = f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
+    line = discard_line(reason)
     return _change(messages, lambda rows: _discard(rows, line), chunk, progress)
+
+
+def discard_line(reason: str) -> str:
+    """Return the line that records the reason for a discard in ``last_error``."""
+    return f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
 
 
 def replay(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None) -> Changed:
@@ -66,8 +73,10 @@ def replay(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None 
 
     The messages keep their ids, so a consumer skips those that are still recorded in its inbox.
     They are sent in their original order, but after any messages that have been published since.
+    Their finished and dead deliveries to consumers and publishers are delivered again.
     """
-    return _change(messages, _replay, chunk, progress)
+    delivers = has_deliveries(every_message().db)
+    return _change(messages, lambda rows: _replay(rows, delivers), chunk, progress)
 
 
 def id_chunks(messages: Messages, size: int = CHUNK) -> Iterator[list[int]]:
@@ -156,7 +165,9 @@ def _discard(rows: OutboxMessageQuerySet, line: str) -> int:
     )
 
 
-def _replay(rows: OutboxMessageQuerySet) -> int:
+def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
+    if delivers:
+        clear_for_replay(list(rows.published().values_list("message_id", flat=True)), rows.db)
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
     routes = outbox_settings().routes
     captured: list[int] = []

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from datetime import datetime
+from typing import Final, Protocol
 
 from django_outbox.celery.format import from_task_message, is_task_message
 from django_outbox.consumers.dead_letters import (
@@ -57,78 +59,166 @@ def count_dead_letters() -> dict[str, int | None]:
 
 
 @dataclass(frozen=True, slots=True)
+class Group:
+    """The matching dead letters of one queue that have the same topic and reason."""
+
+    topic: str
+    reason: str
+    number: int
+    latest: datetime | None
+    """When the last of them was dead-lettered."""
+
+
+@dataclass(frozen=True, slots=True)
 class FoundLetters:
     """The dead letters in one queue that match a selection."""
 
     queue: str
     letters: tuple[DeadLetter, ...]
-    """The matching dead letters. Their bodies are empty unless ``with_bodies`` was set."""
+    """The first matching dead letters. Their bodies are empty unless ``with_bodies`` was set."""
     visit: Visit
+    groups: tuple[Group, ...]
+    """The largest groups of matching dead letters, largest first."""
+    matching: int
+    """The number of matching dead letters among those that were inspected."""
+    next_after: int = 0
+    """If there is another page, the value of ``Selection.after`` that selects it."""
 
     @property
     def is_cut(self) -> bool:
         """Return whether the queue has more dead letters than were inspected."""
         return self.visit.seen < self.visit.total
 
-
-def find(
-    store: DeadLetterStore, queue: str, selection: Selection, *, with_bodies: bool = False
-) -> FoundLetters:
-    """Return the dead letters in the queue that match the selection.
-
-    Only the first ``SHOWN`` dead letters are inspected, unless the selection names message ids.
-    """
-    letters: list[DeadLetter] = []
-
-    def note(letter: DeadLetter) -> Decision:
-        if selection.selects(letter):
-            letters.append(letter if with_bodies else replace(letter, body=b""))
-        return Decision.KEEP
-
-    visit = store.visit(queue, note, None if selection.message_ids else SHOWN)
-    return FoundLetters(queue, tuple(letters), visit)
+    @property
+    def is_paged(self) -> bool:
+        """Return whether more dead letters match than ``letters`` holds."""
+        return self.matching > len(self.letters)
 
 
-def change(
-    store: DeadLetterStore,
-    queue: str,
-    selection: Selection,
-    decision: Decision,
-    *,
-    reason: str = "",
-    progress: Callable[[int], object] = lambda seen: None,
-) -> Visit:
-    """Requeue or discard every dead letter in the queue that matches the selection.
+class SearchableStore(Protocol):
+    """What the commands and the admin need from a place that holds dead letters, such as a table."""
 
-    Each one is logged with the reason before it is changed, so the reason must not contain personal
-    data.
-    """
-    seen = 0
+    def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
+        """Return all queues of this store, or those that belong to the given names."""
 
-    def decide(letter: DeadLetter) -> Decision:
-        nonlocal seen
-        seen += 1
-        progress(seen)
-        if not selection.selects(letter):
+    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
+        """Return the number of dead letters in each queue, or None if it is unknown."""
+
+    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+        """Return the dead letters in the queue that match the selection."""
+
+    def change(
+        self,
+        queue: str,
+        selection: Selection,
+        decision: Decision,
+        *,
+        reason: str = "",
+        progress: Callable[[int], object] = ...,
+        seconds: float | None = None,
+    ) -> Visit:
+        """Requeue or discard every dead letter in the queue that matches the selection.
+
+        The reason is logged, so it must not contain personal data. If the store can stop after ``seconds``,
+        it does, and the result's ``seen`` is then less than its ``total``.
+        """
+
+
+class BrokerQueues:
+    """Searches the dead-letter queues of brokers, by reading them from the start."""
+
+    def __init__(self, store: DeadLetterStore) -> None:
+        self._store = store
+
+    def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
+        """Return the dead-letter queues of the named queues, or of all queues if none are named."""
+        return self._store.queues(names)
+
+    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
+        """Return the number of dead letters in each queue, or None if it is unknown."""
+        return self._store.count(queues)
+
+    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+        """Return the dead letters in the queue that match the selection.
+
+        Only the first ``SHOWN`` dead letters are inspected, unless the selection names message ids.
+        """
+        letters: list[DeadLetter] = []
+
+        def note(letter: DeadLetter) -> Decision:
+            if selection.selects(letter):
+                letters.append(letter if with_bodies else replace(letter, body=b""))
             return Decision.KEEP
+
+        visit = self._store.visit(queue, note, None if selection.message_ids else SHOWN)
+        numbers = Counter((each.topic, each.reason) for each in letters)
+        latest = {(each.topic, each.reason): each.given_up_at for each in letters}
+        groups = tuple(
+            Group(*key, numbers[key], latest[key])
+            for key in sorted(numbers, key=lambda key: (-numbers[key], key))
+        )
+        return FoundLetters(queue, tuple(letters), visit, groups, len(letters))
+
+    def change(
+        self,
+        queue: str,
+        selection: Selection,
+        decision: Decision,
+        *,
+        reason: str = "",
+        progress: Callable[[int], object] = lambda seen: None,
+        seconds: float | None = None,
+    ) -> Visit:
+        """Requeue or discard the matching dead letters. Each one is logged before it is changed."""
+        seen = 0
+
+        def decide(letter: DeadLetter) -> Decision:
+            nonlocal seen
+            seen += 1
+            progress(seen)
+            if not selection.selects(letter):
+                return Decision.KEEP
+            logger.info(
+                "%s in %r: %s%s",
+                letter.id,
+                queue,
+                decision.name.lower(),
+                f" ({reason})" if reason else "",
+                extra={
+                    "event": "dead_letter_action",
+                    "action": decision.name.lower(),
+                    "message_id": str(letter.id),
+                    "topic": letter.topic,
+                    "queue": queue,
+                    "reason": reason,
+                },
+            )
+            return decision
+
+        visit = self._store.visit(queue, decide)
+        log_discarded(queue, visit, reason)
+        return visit
+
+
+def log_change(queue: str, visit: Visit, reason: str) -> None:
+    """Log an action on dead letters in a table, with one record however many there were."""
+    if visit.requeued:
         logger.info(
-            "%s in %r: %s%s",
-            letter.id,
+            "Requeued from %r: %s.",
             queue,
-            decision.name.lower(),
-            f" ({reason})" if reason else "",
+            messages_in_words(visit.requeued),
             extra={
-                "event": "dead_letter_action",
-                "action": decision.name.lower(),
-                "message_id": str(letter.id),
-                "topic": letter.topic,
+                "event": "dead_letters_requeued",
                 "queue": queue,
+                "count": visit.requeued,
                 "reason": reason,
             },
         )
-        return decision
+    log_discarded(queue, visit, reason)
 
-    visit = store.visit(queue, decide)
+
+def log_discarded(queue: str, visit: Visit, reason: str) -> None:
+    """Log how many dead letters were discarded, if a reason was given."""
     if visit.discarded and reason:
         # Use the warning level, so that the line appears even if logging is not configured.
         logger.warning(
@@ -143,7 +233,6 @@ def change(
                 "reason": reason,
             },
         )
-    return visit
 
 
 def shortfall(queue: str, visit: Visit) -> str:

@@ -1,7 +1,8 @@
 """Send published messages to a single consumer, typically one that was added later.
 
 The outbox rows are not changed. The messages are sent directly to the consumer's queue with their
-original ids, and the broker confirms each one. Messages of the same aggregate are sent in order.
+original ids, and the broker confirms each one. With the database transport, the consumer gets new
+deliveries instead. Messages of the same aggregate are sent in order.
 """
 
 from __future__ import annotations
@@ -18,18 +19,29 @@ from django.db.models.functions import Cast
 
 from django_outbox.celery.format import task_for
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.inbox import forget
+from django_outbox.consumers.registry import consumer_named, is_registered
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.claims import MESSAGE_COLUMNS
 from django_outbox.databases.clock import as_utc
-from django_outbox.exceptions import ReplayStopped
+from django_outbox.deliveries.destinations import (
+    database_publishers,
+    has_deliveries,
+    routed_consumers,
+    store_consumers,
+    stored_consumers,
+)
+from django_outbox.deliveries.replay import deliver_again
+from django_outbox.exceptions import ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.selection import every_message
-from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
-from django_outbox.routing import EVENT_KINDS
+from django_outbox.routing import EVENT_KINDS, Kind, subscribes
 
 _COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 
@@ -42,6 +54,8 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises ImproperlyConfiguredOutbox: If no broker is configured.
     """
+    if not queue and (patterns := _patterns_in_database(name)):
+        return nullcontext(Destination(partial(_deliver, name), partial(_subscribes, patterns)))
     for alias, config in outbox_settings().publishers.items():
         tasks = config.options.get("TASKS")
         if not queue and isinstance(tasks, Mapping) and name in tasks.values():
@@ -49,6 +63,40 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
                 Destination(publisher_for(alias).publish, partial(_calls, tasks, name))
             )
     return configured_brokers()[0].destination(name, queue)
+
+
+def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:
+    """Return the kinds of rows that can be replayed to the consumer. Incoming webhooks never reach a broker."""
+    is_in_database = not queue and _patterns_in_database(name)
+    return (*EVENT_KINDS, Kind.INCOMING_WEBHOOK) if is_in_database else EVENT_KINDS
+
+
+def _patterns_in_database(name: str) -> Sequence[str]:
+    """Return the consumer's patterns if it receives messages through the database, and otherwise none."""
+    if is_registered(name):
+        return next((each.patterns for each in routed_consumers() if each.name == name), ())
+    if not database_publishers() or not has_deliveries(outbox_alias()):
+        return ()
+    stored = stored_consumers().filter(name=name).first()
+    if stored is None and not any(broker.is_configured for broker in configured_brokers()):
+        raise UnknownConsumer(name, sorted(stored_consumers().values_list("name", flat=True)))
+    return stored.patterns if stored else ()
+
+
+def _subscribes(patterns: Sequence[str], topic: str) -> bool:
+    return any(subscribes(pattern, topic) for pattern in patterns)
+
+
+def _deliver(name: str, messages: Sequence[Message]) -> list[Receipt]:
+    declared = [consumer_named(name)] if is_registered(name) else []
+    [stored] = store_consumers(declared) or [stored_consumers().get(name=name)]
+    existing = deliver_again(messages, stored.id, outbox_alias())
+    return [
+        Receipt(each.id, Outcome.CONFIRMED)
+        if each.id in existing
+        else Receipt(each.id, Outcome.REJECTED, "it has just been pruned")
+        for each in messages
+    ]
 
 
 def _calls(tasks: Mapping[str, str], name: str, topic: str) -> bool:
@@ -71,6 +119,7 @@ def replay_to_consumer(
     name: str,
     *,
     queue: str = "",
+    force: bool = False,
     chunk: int = CHUNK,
     progress: Progress | None = None,
 ) -> Sent:
@@ -81,20 +130,25 @@ def replay_to_consumer(
     its topics. If ``name`` is a Celery task, the publisher that lists it in ``TASKS`` sends the
     messages. Other consumers of the same queue skip the messages that they have already processed.
 
+    With ``force``, the messages are first removed from the consumer's inbox, so that its handler runs again.
+
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
+    :raises UnknownConsumer: If ``force`` is set and this project does not declare the consumer.
     :raises ReplayStopped: At the first message that the broker does not confirm.
     """
     sent = seen = not_taken = 0
     most = outbox_settings().batch_bytes
+    kinds = kinds_for(name, queue)
+    forced = consumer_named(name) if force else None
     with destination_of(name, queue) as destination:
         for ids in id_chunks(messages, chunk):
-            rows = (
-                every_message().published().filter(kind__in=EVENT_KINDS, id__in=ids).order_by("id")
-            )
+            rows = every_message().published().filter(kind__in=kinds, id__in=ids).order_by("id")
             # Load no more bytes at a time than a relay does in one claim.
             for part in parts_by_size(rows.values_list("id", "size"), most):
-                found = _messages(rows.filter(id__in=part))
+                found = messages_of(rows.filter(id__in=part))
                 taken = [message for message in found if destination.takes(message.topic)]
+                if forced is not None:
+                    forget(forced, taken)
                 _send(destination, taken, sent)
                 sent, not_taken = sent + len(taken), not_taken + len(found) - len(taken)
             seen += len(ids)
@@ -103,7 +157,8 @@ def replay_to_consumer(
     return Sent(sent, not_taken, seen - sent - not_taken)
 
 
-def _messages(rows: OutboxMessageQuerySet) -> list[Message]:
+def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
+    """Return the messages of these rows, as a relay would pass them to a publisher."""
     source = outbox_settings().source
     # Read the payload as text, so that it is sent exactly as it is stored.
     with_body = rows.annotate(body=Cast("payload", TextField()))

@@ -11,29 +11,24 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
-from django_outbox.consumers.dead_letters import DeadLetter, DeadLetterStore, Decision
+from django_outbox.consumers.dead_letters import DeadLetter, Decision
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import messages_in_words
 from django_outbox.management.arguments import (
     ProgressLine,
     add_shared_filters,
+    database_errors_in_words,
     interruption_in_words,
     outbox_errors_in_words,
     shared_selection,
 )
 from django_outbox.management.output import OutboxCommand, lines
-from django_outbox.operations.dead_letters import (
-    FoundLetters,
-    change,
-    content,
-    dead_letters,
-    find,
-    shortfall,
-)
+from django_outbox.operations.dead_letter_stores import AllDeadLetters
+from django_outbox.operations.dead_letters import FoundLetters, SearchableStore, content, shortfall
 from django_outbox.operations.selection import Selection
 from django_outbox.times import in_words, shown
 
-#: How many ids are listed for each reason and topic. ``-v 2`` lists all of them.
+#: How many ids are listed for each reason and topic. ``-v 2`` lists all that were read.
 _NAMED: Final = 3
 _DONE: Final = {Decision.REQUEUE: "Requeued", Decision.DISCARD: "Discarded"}
 
@@ -56,7 +51,8 @@ class Command(OutboxCommand):
             action="extend",
             metavar="NAME",
             help="A queue from the settings, or any queue that holds dead letters. Write PUBLISHER:NAME to"
-            " choose the queue of one Kafka publisher. Default: all queues in the settings.",
+            " choose the queue of one Kafka publisher. For dead deliveries in the database, write"
+            " consumer:NAME or publisher:ALIAS, or only the name. Default: all of them.",
         )
         group = parser.add_argument_group(
             "which dead letters", "A dead letter must match every option that you give."
@@ -80,19 +76,20 @@ class Command(OutboxCommand):
             action="store_const",
             dest="decision",
             const=Decision.DISCARD,
-            help="Delete the messages permanently. Requires --reason.",
+            help="Give up the messages permanently. Requires --reason.",
         )
         parser.add_argument(
             "--reason",
             default="",
-            help="A note that is logged for each dead letter. Do not include personal data.",
+            help="A note that is logged with the action. Do not include personal data.",
         )
 
+    @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         selection = _selection(options)
         with outbox_errors_in_words(), interruption_in_words():
-            store = dead_letters()
-            queues = store.queues(options["queue"] or ())
+            stores = AllDeadLetters()
+            queues = stores.queues(options["queue"] or ())
             if not queues:
                 raise CommandError(
                     "No queues are configured in the settings. Specify one with --queue."
@@ -100,7 +97,7 @@ class Command(OutboxCommand):
             failed = [
                 problem
                 for queue in queues
-                if (problem := self._visit(store, queue, selection, options))
+                if (problem := self._visit(stores.store_of(queue), queue, selection, options))
             ]
         if not self._has_written and not failed:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
@@ -108,7 +105,7 @@ class Command(OutboxCommand):
             raise CommandError(lines(failed))
 
     def _visit(
-        self, store: DeadLetterStore, queue: str, selection: Selection, options: dict[str, Any]
+        self, store: SearchableStore, queue: str, selection: Selection, options: dict[str, Any]
     ) -> str:
         """List, show or change the dead letters of one queue. Return a problem's description, or
         "".
@@ -117,8 +114,7 @@ class Command(OutboxCommand):
         try:
             if decision is not None:
                 with ProgressLine(self.stderr, verbosity) as progress:
-                    visit = change(
-                        store,
+                    visit = store.change(
                         queue,
                         selection,
                         decision,
@@ -130,7 +126,7 @@ class Command(OutboxCommand):
                     self._write(f"{_DONE[decision]} {messages_in_words(done)} from {queue}.")
                 return shortfall(queue, visit)
             is_shown = bool(selection.message_ids)
-            found = find(store, queue, selection, with_bodies=is_shown)
+            found = store.find(queue, selection, with_bodies=is_shown)
         except DeadLettersUnavailable as error:
             return str(error)
         if is_shown:
@@ -173,35 +169,38 @@ def _selection(options: dict[str, Any]) -> Selection:
 def _list(found: FoundLetters, named: int) -> Iterator[str]:
     """Yield lines that group the dead letters by topic and reason, largest group first.
 
-    Each group lists the ids of its ``named`` oldest dead letters.
+    Each group lists the ids of up to ``named`` of its oldest dead letters.
     """
-    visit, number = found.visit, len(found.letters)
+    visit = found.visit
     among = f" among the first {visit.seen:,} of {visit.total:,}" if found.is_cut else ""
-    yield f"{found.queue}: {messages_in_words(number)}{among}"
-    groups: defaultdict[tuple[str, str], list[DeadLetter]] = defaultdict(list)
+    yield f"{found.queue}: {messages_in_words(found.matching)}{among}"
+    of_group: defaultdict[tuple[str, str], list[DeadLetter]] = defaultdict(list)
     for letter in found.letters:
-        groups[letter.topic, letter.reason].append(letter)
-    for (topic, reason), letters in sorted(
-        groups.items(), key=lambda each: (-len(each[1]), each[0])
-    ):
-        yield f"{len(letters):>10,}  {topic}  {reason}"
-        yield from (f"{'':>10}    {letter.id}  {_age(letter)}" for letter in letters[:named])
-        if len(letters) > named:
-            more = len(letters) - named
-            yield f"{'':>10}    and {more:,} more, the last one {_age(letters[-1])}"
+        of_group[letter.topic, letter.reason].append(letter)
+    for group in found.groups:
+        yield f"{group.number:>10,}  {group.topic}  {group.reason}"
+        letters = of_group[group.topic, group.reason][:named]
+        yield from (f"{'':>10}    {each.id}  {_age(each.given_up_at)}" for each in letters)
+        if more := group.number - len(letters):
+            which = f"and {more:,} more, the last one" if letters else "the last one"
+            yield f"{'':>10}    {which} {_age(group.latest)}"
+    if others := found.matching - sum(group.number for group in found.groups):
+        yield f"{others:>10,}  with other topics or reasons"
 
 
 def _page(queue: str, letter: DeadLetter) -> Iterator[str]:
     """Yield lines with the details of one dead letter. Personal data is masked."""
     yield f"{letter.id}  {letter.topic}"
     yield f"  in        {queue}"
-    yield f"  given up  {_age(letter)}" + (f", by {letter.queue}" if letter.queue else "")
+    yield f"  given up  {_age(letter.given_up_at)}" + (
+        f", by {letter.queue}" if letter.queue else ""
+    )
     yield f"  because   {letter.reason}"
     yield from content(letter).split("\n")
 
 
-def _age(letter: DeadLetter) -> str:
-    if letter.given_up_at is None:
+def _age(moment: datetime | None) -> str:
+    if moment is None:
         return "at an unknown time"
-    age = max(datetime.now(UTC) - letter.given_up_at, timedelta(0))
-    return f"{shown(letter.given_up_at)}, {in_words(age)} ago"
+    age = max(datetime.now(UTC) - moment, timedelta(0))
+    return f"{shown(moment)}, {in_words(age)} ago"

@@ -9,12 +9,16 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q
 
-from django_outbox.management.arguments import ActionCommand, MessageGroup
+from django_outbox.consumers.registry import consumer_named
+from django_outbox.management.arguments import ActionCommand, MessageGroup, outbox_errors_in_words
 from django_outbox.operations.changes import REPLAY, Changed, Progress
-from django_outbox.operations.replay_to_consumer import destination_of, replay_to_consumer
+from django_outbox.operations.replay_to_consumer import (
+    destination_of,
+    kinds_for,
+    replay_to_consumer,
+)
 from django_outbox.operations.search import Search
 from django_outbox.operations.selection import Selection
-from django_outbox.routing import EVENT_KINDS
 
 
 class Command(ActionCommand):
@@ -23,7 +27,8 @@ class Command(ActionCommand):
     help = (
         "Sends published messages again with the same message ids. By default the relay"
         " sends them to all consumers. With --new-consumer, they go directly to that"
-        " consumer's queue. Consumers skip messages that they have already handled, but"
+        " consumer's queue. Consumers skip messages that they have already handled, unless you"
+        " add --force."
         " Celery tasks run again, so task messages are included only if you select them with"
         " --id, --correlation-id or --topic 'celery-task.…'."
     )
@@ -33,9 +38,16 @@ class Command(ActionCommand):
         super().add_arguments(parser)
         parser.add_argument(
             "--new-consumer",
+            "--consumer",
             metavar="NAME",
             default="",
             help="Send only to this consumer or Celery task. The outbox rows are not changed.",
+        )
+        parser.add_argument(
+            "--force",
+            action="store_true",
+            help="With --consumer: run the handler again for messages that it has already handled."
+            " Its effects are repeated.",
         )
         parser.add_argument(
             "--queue",
@@ -48,18 +60,26 @@ class Command(ActionCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if options["queue"] and not options["new_consumer"]:
             raise CommandError("--queue can only be used with --new-consumer NAME.")
+        if options["force"] and not options["new_consumer"]:
+            raise CommandError("--force can only be used with --consumer NAME.")
+        if options["force"]:
+            with outbox_errors_in_words():
+                consumer_named(options["new_consumer"])
         super().handle(*args, **options)
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
         takes = super().takes(selection, options)
         # Task messages are never sent to a consumer, even if a filter selects them.
-        return takes & Q(kind__in=EVENT_KINDS) if options["new_consumer"] else takes
+        name = options["new_consumer"]
+        return takes & Q(kind__in=kinds_for(name, options["queue"])) if name else takes
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         name, queue = options["new_consumer"], options["queue"]
         if not name:
             return super().apply(search, progress, options)
-        sent = replay_to_consumer(search, name, queue=queue, progress=progress)
+        sent = replay_to_consumer(
+            search, name, queue=queue, force=options["force"], progress=progress
+        )
         self._say_not_taken(sent.not_taken, name)
         return Changed(sent.sent)
 

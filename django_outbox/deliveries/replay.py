@@ -1,0 +1,56 @@
+"""Deliver messages again. The unique key of a finished delivery would make a second fan-out do nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from uuid import UUID
+
+from django_outbox.databases import database_for
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.fan_out import fan_out
+from django_outbox.messages import Message
+from django_outbox.models import (
+    Delivery,
+    DeliveryQuerySet,
+    DeliveryStatus,
+    Destination,
+    DestinationKind,
+    OutboxMessage,
+)
+
+
+def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
+    """Let the next fan-out of these messages reach their consumers and publishers again.
+
+    Cancelled deliveries stay cancelled, and other kinds of destinations, such as webhooks, are left alone.
+    """
+    kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+    ids = list(Destination.objects.using(using).filter(kind__in=kinds).values_list("id", flat=True))
+    if ids:
+        rows = Delivery.objects.using(using).filter(message_id__in=message_ids, destination__in=ids)
+        _clear(rows.exclude(status=DeliveryStatus.DISCARDED, started_at=None))
+
+
+def deliver_again(messages: Sequence[Message], destination_id: int, using: str) -> set[UUID]:
+    """Give one destination an open delivery of each message. Return the ids of the messages that still exist."""
+    database = database_for(using)
+
+    def deliver() -> set[UUID]:
+        with database.transaction():
+            # The lock keeps pruning from deleting a message before its new delivery is committed.
+            stored = OutboxMessage.objects.using(using).select_for_update()
+            wanted = stored.filter(message_id__in=[each.id for each in messages])
+            ids = set(wanted.values_list("message_id", flat=True))
+            deliveries = Delivery.objects.using(using)
+            _clear(deliveries.filter(message_id__in=ids, destination=destination_id))
+            fan_out(((each, [destination_id]) for each in messages if each.id in ids), using=using)
+            return ids
+
+    return database.retrying(deliver)
+
+
+def _clear(deliveries: DeliveryQuerySet) -> None:
+    # Finished deliveries are created anew, so that they are in order with those that were pruned or never
+    # existed. A dead one keeps its place, because later deliveries may be waiting for it.
+    changes.delete(deliveries.exclude(status=DeliveryStatus.DEAD))
+    changes.reset(deliveries)

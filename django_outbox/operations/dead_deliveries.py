@@ -1,0 +1,176 @@
+"""The dead deliveries of consumers and publishers, as a store of dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial, reduce
+from operator import or_
+from time import monotonic
+from typing import Final
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import Count, Max, Q
+
+from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit
+from django_outbox.databases.clock import as_parameter, as_utc
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import Message
+from django_outbox.models import (
+    Delivery,
+    DeliveryQuerySet,
+    Destination,
+    DestinationKind,
+    OutboxMessage,
+)
+from django_outbox.operations.changes import CHUNK, discard_line
+from django_outbox.operations.dead_letters import FoundLetters, Group, log_change
+from django_outbox.operations.replay_to_consumer import messages_of
+from django_outbox.operations.selection import Selection
+from django_outbox.routing import pattern_regex
+
+#: The number of dead deliveries on one page.
+PAGE: Final = 100
+#: The maximum number of groups that are listed for one queue.
+_GROUPS: Final = 50
+
+
+@dataclass(frozen=True)
+class DeadDeliveries:
+    """Presents the dead deliveries of each destination as a queue, such as ``consumer:ledger``."""
+
+    alias: str
+    destinations: dict[str, int]
+    """The id of each destination, by the name of its queue."""
+
+    @classmethod
+    def stored_in(cls, alias: str) -> DeadDeliveries:
+        """Return the store of this database. It has no queues if the database has no deliveries."""
+        if not has_deliveries(alias):
+            return cls(alias, {})
+        stored = Destination.objects.using(alias).filter(
+            kind__in=(DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+        )
+        return cls(alias, {queue_of(each): each.id for each in stored.order_by("kind", "name")})
+
+    def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
+        """Return all queues, or those with the given names. The prefix of a name may be left out."""
+        return tuple(
+            queue
+            for queue in self.destinations
+            if not names or queue in names or queue.partition(":")[2] in names
+        )
+
+    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
+        """Return the number of dead deliveries in each queue."""
+        ids = [self.destinations[queue] for queue in queues]
+        dead = Delivery.objects.using(self.alias).dead().filter(destination_id__in=ids)
+        numbers = dict(dead.values_list("destination_id").annotate(Count("id")))
+        return {queue: numbers.get(self.destinations[queue], 0) for queue in queues}
+
+    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+        """Return one page of the matching dead deliveries, and count all of them by topic and reason."""
+        matching = self._matching(queue, selection)
+        rest = matching.filter(id__gt=selection.after).order_by("id")
+        rows = list(rest if selection.message_ids else rest[: PAGE + 1])
+        has_more = not selection.message_ids and len(rows) > PAGE
+        if has_more:
+            rows.pop()
+        messages: dict[UUID, Message] = {}
+        if with_bodies:
+            stored = OutboxMessage.objects.using(self.alias)
+            wanted = stored.filter(message_id__in=[row.message_id for row in rows])
+            messages = {each.id: each for each in messages_of(wanted)}
+        grouped = matching.values_list("topic", "last_error").annotate(
+            number=Count("id"), latest=Max("finished_at")
+        )
+        groups = tuple(
+            Group(topic, reason, number, as_utc(latest))
+            for topic, reason, number, latest in grouped.order_by("-number", "topic")[:_GROUPS]
+        )
+        total = sum(each.number for each in groups) if len(groups) < _GROUPS else matching.count()
+        return FoundLetters(
+            queue,
+            tuple(_letter(row, messages.get(row.message_id)) for row in rows),
+            Visit(total, seen=total),
+            groups=groups,
+            matching=total,
+            next_after=rows[-1].id if has_more else 0,
+        )
+
+    def change(
+        self,
+        queue: str,
+        selection: Selection,
+        decision: Decision,
+        *,
+        reason: str = "",
+        progress: Callable[[int], object] = lambda seen: None,
+        seconds: float | None = None,
+    ) -> Visit:
+        """Requeue or discard the matching dead deliveries, oldest first, with one commit for each chunk."""
+        matching = self._matching(queue, selection)
+        ordered = matching.order_by("id").values_list("id", flat=True)
+        visit, last, began = Visit(total=0), 0, monotonic()
+        while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
+            if last and seconds is not None and monotonic() - began > seconds:
+                visit.total += matching.filter(id__gt=last).count()
+                break
+            chunk = Delivery.objects.using(self.alias).dead().filter(id__in=ids)
+            if decision is Decision.REQUEUE:
+                visit.requeued += changes.requeue(chunk)
+            elif decision is Decision.DISCARD:
+                visit.discarded += changes.discard(chunk, discard_line(reason))
+            last, visit.total, visit.seen = ids[-1], visit.total + len(ids), visit.seen + len(ids)
+            progress(visit.seen)
+        log_change(queue, visit, reason)
+        return visit
+
+    def count_matching(self, selection: Selection) -> int:
+        """Return how many dead deliveries in all queues match the selection."""
+        return sum(self._matching(queue, selection).count() for queue in self.destinations)
+
+    def _matching(self, queue: str, selection: Selection) -> DeliveryQuerySet:
+        """Apply the same filters as ``Selection.selects``."""
+        dead = Delivery.objects.using(self.alias).dead()
+        rows = dead.filter(destination_id=self.destinations[queue])
+        if selection.topics:
+            topics = (Q(topic__regex=pattern_regex(each)) for each in selection.topics)
+            rows = rows.filter(reduce(or_, topics))
+        if selection.error:
+            rows = rows.filter(last_error__icontains=selection.error)
+        if selection.message_ids:
+            rows = rows.filter(message_id__in=selection.message_ids)
+        connection = connections[self.alias]
+        if selection.since is not None:
+            rows = rows.filter(finished_at__gte=as_parameter(selection.since, connection))
+        if selection.until is not None:
+            rows = rows.filter(finished_at__lt=as_parameter(selection.until, connection))
+        return rows
+
+
+def queue_of(destination: Destination) -> str:
+    """Return the name under which the destination's dead letters are listed."""
+    return f"{destination.kind}:{destination.name}"
+
+
+def _letter(delivery: Delivery, message: Message | None) -> DeadLetter:
+    return DeadLetter(
+        id=delivery.message_id,
+        topic=delivery.topic,
+        reason=delivery.last_error,
+        queue="",
+        given_up_at=delivery.finished_at and as_utc(delivery.finished_at),
+        headers={},
+        body=b"" if message is None else message.body.encode(),
+        decode=partial(_existing, message),
+    )
+
+
+def _existing(message: Message | None) -> Message:
+    if message is None:
+        raise MalformedMessage("message", "is no longer in the outbox")
+    return message

@@ -1,0 +1,70 @@
+"""All dead letters of this service, whether they are in its database or on its brokers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
+from django_outbox.operations.dead_deliveries import DeadDeliveries
+from django_outbox.operations.dead_letters import BrokerQueues, SearchableStore, dead_letters
+from django_outbox.publishers.registry import all_brokers
+
+
+class AllDeadLetters:
+    """Finds the store of each queue, for commands and the admin. Create one for each command or request.
+
+    :raises ImproperlyConfiguredOutbox: If the broker settings are invalid.
+    """
+
+    def __init__(self) -> None:
+        tables: list[SearchableStore] = [DeadDeliveries.stored_in(outbox_alias())]
+        self._tables = tables
+        self._in_tables = {queue: store for store in tables for queue in store.queues()}
+        needs_no_broker = bool(self._in_tables) or uses_deliveries(outbox_settings())
+        # A project that has neither tables nor a broker gets the broker's error, which names the setting.
+        is_absent = needs_no_broker and not any(each.is_configured for each in all_brokers())
+        self._brokers = None if is_absent else BrokerQueues(dead_letters())
+
+    def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
+        """Return all queues or the named ones, those in the database first."""
+        if not names:
+            return (*self._in_tables, *(self._brokers.queues() if self._brokers else ()))
+        return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
+
+    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
+        """Return the number of dead letters in each queue, or None if it is unknown."""
+        numbers: dict[str, int | None] = dict.fromkeys(queues)
+        for store in self._tables:
+            if own := [queue for queue in queues if self._in_tables.get(queue) is store]:
+                numbers |= store.count(own)
+        others = [queue for queue in queues if queue not in self._in_tables]
+        if others and self._brokers:
+            # A broker that is down must not hide the dead letters in the database.
+            with suppress(*([OutboxError] if self._in_tables else [])):
+                numbers |= self._brokers.count(others)
+        return numbers
+
+    def store_of(self, queue: str) -> SearchableStore:
+        """Return the store that has this queue, which must be one that ``queues()`` has returned."""
+        store = self._in_tables.get(queue) or self._brokers
+        if store is None:
+            raise self._unknown(queue)
+        return store
+
+    def _named(self, name: str) -> list[str]:
+        found = [queue for store in self._tables for queue in store.queues([name])]
+        if self._brokers and name not in self._in_tables:
+            # A broker accepts any name. Beside a match in the database, only its own queues count.
+            known = self._brokers.queues()
+            found += [each for each in self._brokers.queues([name]) if each in known or not found]
+        if not found:
+            raise self._unknown(name)
+        return found
+
+    def _unknown(self, name: str) -> DeadLettersUnavailable:
+        known = ", ".join(self._in_tables) or "none"
+        return DeadLettersUnavailable(f"There is no queue or consumer {name!r}. Known: {known}.")
