@@ -6,6 +6,7 @@ from django.contrib import admin
 from django.contrib.admin import AdminSite
 
 from django_outbox.admin.calls import ExternalCallAdmin
+from django_outbox.admin.destinations import DestinationAdmin
 from django_outbox.admin.inbox import (
     AggregateCursorAdmin,
     ProcessedMessageAdmin,
@@ -15,6 +16,7 @@ from django_outbox.admin.inbox import (
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.models import (
     AggregateCursor,
+    Destination,
     ExternalCall,
     OutboxMessage,
     ProcessedMessage,
@@ -24,6 +26,7 @@ from django_outbox.models import (
 
 __all__ = [
     "AggregateCursorAdmin",
+    "DestinationAdmin",
     "ExternalCallAdmin",
     "OutboxMessageAdmin",
     "ProcessedMessageAdmin",
@@ -42,6 +45,7 @@ def register(site: AdminSite) -> None:
     """
     site.register(OutboxMessage, OutboxMessageAdmin)
     site.register(RelayProcess, RelayProcessAdmin)
+    site.register(Destination, DestinationAdmin)
     site.register(ProcessedMessage, ProcessedMessageAdmin)
     site.register(ExternalCall, ExternalCallAdmin)
     site.register(StoredResponse, StoredResponseAdmin)

@@ -13,7 +13,7 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.celery import checks as celery
-from django_outbox.checks import databases, django_tasks, event_types, settings, tenants
+from django_outbox.checks import databases, deliveries, django_tasks, event_types, settings, tenants
 from django_outbox.conf import settings_problems
 from django_outbox.kafka import checks as kafka
 from django_outbox.rabbitmq import checks as rabbitmq
@@ -45,6 +45,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     django_tasks.check_task_routes,
     rabbitmq.check_partitions,
     kafka.check_config,
+    deliveries.check_routes,
     databases.check_database,
     databases.check_business_models,
 )
@@ -73,6 +74,9 @@ def register_checks() -> None:
     checks.register(_if_settings_are_valid(databases.check_server), checks.Tags.database)
     checks.register(_if_settings_are_valid(tenants.check_routing), checks.Tags.database)
     checks.register(_if_settings_are_valid(event_types.check_index_tags), checks.Tags.database)
+    checks.register(_if_settings_are_valid(deliveries.check_relays), checks.Tags.database)
+    stored = _if_settings_are_valid(deliveries.check_stored_consumers)
+    checks.register(stored, checks.Tags.database, deploy=True)
     operation = _if_settings_are_valid(databases.check_operation)
     checks.register(operation, checks.Tags.database, deploy=True)
 

@@ -9,9 +9,9 @@ from django.conf import settings as django_settings
 from django.core import checks
 
 from django_outbox.conf import TASK_BACKEND, outbox_settings, task_backends
-from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Route, covers, fitting_topic, overlap
+from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, covers, fitting_topic, overlap
 
-_CELERY: Final = ".CeleryPublisher"
+_NEVER: Final = (".CeleryPublisher", ".WebhookPublisher")
 _BROKERS: Final = (".RabbitMQPublisher", ".KafkaPublisher")
 
 
@@ -36,30 +36,30 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
                 f"Add a route for '{DJANGO_TASKS}.#' to OUTBOX['ROUTES'].",
             )
         for route in matching:
-            if not _can_run_tasks(route):
+            if not any(map(_can_run_tasks, route.publishers)):
                 yield incomplete_set_up(
-                    f"The tasks of the queue {queue!r} go to the publisher {route.publisher!r}, and"
+                    f"The tasks of the queue {queue!r} go to the publisher {route.target!r}, and"
                     " nothing in this project receives them from there.",
-                    f"Route '{DJANGO_TASKS}.#' to a LocalPublisher, or define a RabbitMQ or Kafka queue"
+                    f"Route '{DJANGO_TASKS}.#' to a DatabasePublisher, or define a RabbitMQ or Kafka queue"
                     " with 'CONSUMERS': ['django-tasks'].",
                 )
             if covers([route.pattern], pattern):
                 break
 
 
-def _can_run_tasks(route: Route) -> bool:
-    """Return False if messages on this route cannot reach the consumer that runs Django tasks.
+def _can_run_tasks(alias: str) -> bool:
+    """Return False if messages sent to this publisher cannot reach the consumer that runs Django tasks.
 
     For a broker, this tests only that some queue is configured. Check W018 inspects the queues.
     """
     settings = outbox_settings()
-    publisher = settings.publishers[route.publisher]
+    publisher = settings.publishers[alias]
     if publisher.backend.endswith(_BROKERS):
         return any(
             isinstance(options, Mapping) and options.get("QUEUES")
             for options in (settings.topology, publisher.options)
         )
-    return not publisher.backend.endswith(_CELERY)
+    return not publisher.backend.endswith(_NEVER)
 
 
 def incomplete_set_up(problem: str, hint: str) -> checks.Warning:

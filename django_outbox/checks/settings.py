@@ -27,6 +27,7 @@ from django_outbox.conf import (
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.capturing import log_class
+from django_outbox.deliveries.destinations import delivering_publishers
 from django_outbox.encryption.conf import DEFAULT, INDEX, encryption_settings
 from django_outbox.encryption.conf import settings_problems as encryption_problems
 from django_outbox.event_types.registry import all_event_types
@@ -203,6 +204,7 @@ def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
     settings = outbox_settings()
     # If there is a broker, other services may publish the topics that this project consumes.
     others = {r.publisher for r in settings.routes.routes if r.kind not in EVENT_KINDS}
+    others.update(delivering_publishers(settings))
     is_local = all(
         config.backend == LOCAL_PUBLISHER
         for alias, config in settings.publishers.items()
@@ -452,8 +454,8 @@ def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
     return checks.Warning(
         f"OUTBOX['PUBLISHERS'][{alias!r}] is a {name}, so messages are marked as published "
         "but are not delivered.",
-        hint="This publisher is for development and tests. Use the RabbitMQ, Kafka, Celery or "
-        "local publisher.",
+        hint="This publisher is for development and tests. Use the database, RabbitMQ, Kafka or "
+        "Celery publisher.",
         id="django_outbox.W003",
     )
 

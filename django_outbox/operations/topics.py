@@ -9,15 +9,17 @@ goes missing.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from django_outbox.conf import LOCAL_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.queues import ConsumedQueue, binding_matches
 from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.publishers.broker import Bindings
-from django_outbox.publishers.registry import all_brokers
+from django_outbox.publishers.broker import Bindings, Broker
+from django_outbox.publishers.registry import all_brokers, broker_of
 from django_outbox.routing import covers, matches, overlap
 
 
@@ -54,12 +56,29 @@ def all_bindings(*, ask_brokers: bool = False) -> list[Bindings]:
     services.
     """
     routes = outbox_settings().routes
-    published = {
-        each.topic: route.publisher
+    routed = {
+        each.topic: route.publishers
         for each in all_event_types()
         if (route := routes.route_for(each.topic))
     }
-    return [broker.bindings(published, ask_broker=ask_brokers) for broker in all_brokers()]
+    return [
+        broker.bindings(
+            {topic: _alias_at(broker, aliases) for topic, aliases in routed.items()},
+            ask_broker=ask_brokers,
+        )
+        for broker in all_brokers()
+    ]
+
+
+def _alias_at(broker: Broker, aliases: Sequence[str]) -> str:
+    """Return the one among a route's publishers that sends to this broker, or else the first."""
+    if broker.alias in aliases:
+        return broker.alias
+    with suppress(ImportError):  # The system checks report it.
+        for alias in aliases if len(aliases) > 1 and not broker.alias else ():
+            if isinstance(broker_of(alias), type(broker)):
+                return alias
+    return aliases[0]
 
 
 def dead_ends(bindings: Sequence[Bindings]) -> Iterator[DeadEnd]:
@@ -131,7 +150,8 @@ def _of_consumer(
     local = [
         route.pattern
         for route in settings.routes.routes
-        if settings.publishers[route.publisher].backend == LOCAL_PUBLISHER
+        for alias in route.publishers
+        if settings.publishers[alias].backend in (LOCAL_PUBLISHER, DATABASE_PUBLISHER)
     ]
     for pattern in consumer.patterns:
         if not any(overlap(pattern, each) for each in (*bound, *local)):

@@ -1,0 +1,152 @@
+"""The admin pages that list stored consumers and remove them."""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
+
+from django import forms
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.db.models import QuerySet
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import NoReverseMatch, reverse
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_outbox.admin.actions import ReasonForm
+from django_outbox.admin.audit import audit_selection
+from django_outbox.admin.base import ReadOnlyAdmin
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.models import Destination, DestinationKind
+from django_outbox.operations.dead_deliveries import queue_of
+from django_outbox.operations.stored_consumers import (
+    RemovalRefused,
+    Stored,
+    check_removal,
+    compared,
+    remove,
+    remove_patterns,
+)
+
+if TYPE_CHECKING:
+    from django.urls import URLPattern
+
+#: A removal starts no further chunk of deliveries after this many seconds.
+_SECONDS = 5.0
+
+
+class DestinationAdmin(ReadOnlyAdmin[Destination]):
+    """Lists the stored consumers and publishers. Removing one needs the permission to delete destinations."""
+
+    list_display = ("name", "kind", "topics", "dead_letters", "in_the_code")
+    ordering = ("kind", "name")
+    fields = ("name", "kind", "topics", "dead_letters", "in_the_code", "created_at")
+    readonly_fields = ("topics", "dead_letters", "in_the_code")
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Destination]:
+        """Return the consumers and publishers. Other kinds, such as webhooks, have their own pages."""
+        kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+        rows = Destination.objects.using(outbox_alias()).filter(kind__in=kinds)
+        return rows if has_deliveries(rows.db) else rows.none()
+
+    def get_urls(self) -> list[URLPattern]:
+        """Add the page that removes a consumer or its undeclared patterns."""
+        return [self.extra_path("<int:pk>/remove/", removal_page, "remove"), *super().get_urls()]
+
+    @admin.display(description=gettext_lazy("topic patterns"), empty_value="-")
+    def topics(self, destination: Destination) -> str:
+        """Return the stored patterns."""
+        return ", ".join(destination.patterns)
+
+    @admin.display(description=gettext_lazy("dead letters"))
+    def dead_letters(self, destination: Destination) -> str:
+        """Return the number of dead deliveries, as a link to them."""
+        number = f"{compared(destination).deliveries.dead().count():,}"
+        try:
+            page = self._address("outboxmessage_dead_letters")
+        except NoReverseMatch:  # This site has no pages for messages.
+            return number
+        query = urlencode({"queue": queue_of(destination)})
+        return format_html('<a href="{}?{}">{}</a>', page, query, number)
+
+    @admin.display(description=gettext_lazy("in the code"))
+    def in_the_code(self, destination: Destination) -> str:
+        """Say whether the code declares all that is stored, and otherwise link to the removal."""
+        stored = compared(destination)
+        if stored.is_in_use and not stored.undeclared_patterns:
+            return _("Yes")
+        patterns = ", ".join(stored.undeclared_patterns)
+        text = _("Without %s.") % patterns if stored.is_in_use else _("No.")
+        page = self._address("destination_remove", destination.pk)
+        return format_html('{} <a href="{}">{}</a>', text, page, _("Remove…"))
+
+    def _address(self, name: str, *args: int) -> str:
+        return reverse(f"admin:django_outbox_{name}", args=args, current_app=self.admin_site.name)
+
+
+class RemovalForm(ReasonForm):
+    """The reason for removing a consumer, and the consent to lose its deliveries."""
+
+    with_deliveries = forms.BooleanField(
+        required=False,
+        label=gettext_lazy("Also delete its open and dead deliveries"),
+        help_text=gettext_lazy("They will never be handled."),
+    )
+
+
+class _OutOfTime(Exception):
+    """Ends a removal between two chunks."""
+
+
+def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpResponse:
+    """Ask for a reason, and then remove the consumer, or only its undeclared patterns if it is in use."""
+    if not site.may(request, "delete"):
+        raise PermissionDenied
+    destination = site.get_queryset(request).filter(pk=pk).first()
+    if destination is None:
+        raise Http404
+    stored = compared(destination)
+    form_class = ReasonForm if stored.is_in_use else RemovalForm
+    form = form_class(request.POST if request.method == "POST" else None)
+    if form.is_valid():
+        try:
+            _remove(request, stored, form.cleaned_data)
+        except RemovalRefused as error:
+            site.message_user(request, str(error), messages.ERROR)
+        except _OutOfTime:
+            text = _("Not all deliveries have been deleted yet. Submit the form again.")
+            site.message_user(request, text, messages.WARNING)
+        else:
+            site.message_user(request, _("Removed."), messages.SUCCESS)
+            return HttpResponseRedirect(site.list_address())
+    context = {
+        "title": _("Remove patterns") if stored.is_in_use else _("Remove"),
+        "subtitle": queue_of(destination),
+        "stored": stored,
+        "open": stored.deliveries.open().count(),
+        "dead": stored.deliveries.dead().count(),
+        "form": form,
+    }
+    return site.respond(request, "remove.html", context)
+
+
+def _remove(request: HttpRequest, stored: Stored, given: dict[str, Any]) -> None:
+    name, patterns = queue_of(stored.destination), stored.undeclared_patterns
+    if stored.is_in_use and patterns:
+        which = f"{name}: {', '.join(patterns)}"
+        audit_selection(request, which, _("Patterns removed"), given["reason"])
+        remove_patterns(stored, patterns)
+        return
+    with_deliveries, ends = given.get("with_deliveries", False), monotonic() + _SECONDS
+
+    def stop_in_time(deleted: int) -> None:
+        if monotonic() > ends:
+            raise _OutOfTime
+
+    check_removal(stored, with_deliveries=with_deliveries)
+    audit_selection(request, name, _("Removed"), given["reason"])
+    remove(stored, with_deliveries=with_deliveries, progress=stop_in_time)

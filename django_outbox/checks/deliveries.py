@@ -1,0 +1,116 @@
+"""System checks for the database transport and for routes with several publishers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from django.core import checks
+from django.core.checks import CheckMessage
+from django.db import Error as DatabaseError
+from django.db import connections
+
+from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings
+from django_outbox.consumers.registry import registry_problems
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.destinations import (
+    delivering_publishers,
+    has_deliveries,
+    unstored_patterns,
+)
+from django_outbox.models import DestinationKind
+from django_outbox.operations.dead_deliveries import queue_of
+from django_outbox.operations.stored_consumers import Stored, older_relays, stored_destinations
+
+
+def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Check that the database can hold the deliveries that the routes create."""
+    settings, alias = outbox_settings(), outbox_alias()
+    is_mongodb = alias in connections.settings and connections[alias].vendor == "mongodb"
+    delivering = set(delivering_publishers(settings)) if is_mongodb else set()
+    for route in settings.routes.routes:
+        if is_mongodb and (route.other_publishers or route.publisher in delivering):
+            yield deliveries_on_mongodb(route.pattern, alias)
+        for name in route.publishers if route.other_publishers else ():
+            if settings.publishers[name].backend == LOCAL_PUBLISHER:
+                yield local_among_several(route.pattern, name)
+
+
+def check_relays(
+    *, databases: Sequence[str] | None = None, **kwargs: Any
+) -> Iterator[CheckMessage]:
+    """Check that no running relay is older than the deliveries that the settings use."""
+    if outbox_alias() in (databases or ()):
+        # The checks also run before migrate. Other checks report a database that cannot be read.
+        with suppress(DatabaseError):
+            if names := older_relays():
+                yield relays_too_old(names)
+
+
+def check_stored_consumers(
+    *, databases: Sequence[str] | None = None, **kwargs: Any
+) -> Iterator[CheckMessage]:
+    """Check that the stored consumers are those that the code declares."""
+    alias = outbox_alias()
+    if alias not in (databases or ()) or registry_problems():
+        return
+    with suppress(DatabaseError):
+        for each in stored_destinations(alias):
+            is_consumer = each.destination.kind == DestinationKind.CONSUMER
+            is_abandoned = not each.is_in_use and (is_consumer or each.deliveries.open().exists())
+            if is_abandoned or each.undeclared_patterns:
+                yield not_in_the_code(each)
+        for name, patterns in unstored_patterns(alias).items() if has_deliveries(alias) else ():
+            yield not_stored(name, patterns)
+
+
+def deliveries_on_mongodb(pattern: str, alias: str) -> checks.Error:
+    return checks.Error(
+        f"The route {pattern!r} in OUTBOX['ROUTES'] needs deliveries, which the MongoDB database"
+        f" {alias!r} cannot store.",
+        hint="On MongoDB, give each route one publisher: a broker or the local publisher.",
+        id="django_outbox.E115",
+    )
+
+
+def not_in_the_code(stored: Stored) -> checks.Warning:
+    name = queue_of(stored.destination)
+    if stored.is_in_use:
+        what = f"{name} is stored with the patterns {', '.join(stored.undeclared_patterns)}, which the code does not declare."
+        option = f" --pattern '{stored.undeclared_patterns[0]}'"
+    else:
+        what = f"{name} is stored, but this code and these settings do not use it. Its deliveries wait, and their messages are not pruned."
+        option = ""
+    return checks.Warning(
+        what,
+        hint=f"Once no deployed version needs it, run: manage.py outbox_consumers --remove {name}{option}",
+        id="django_outbox.W116",
+    )
+
+
+def relays_too_old(names: Sequence[str]) -> checks.Warning:
+    return checks.Warning(
+        f"These running relays are too old to create deliveries: {', '.join(names)}.",
+        hint="Upgrade or stop them. They publish messages according to their own settings, so a"
+        " consumer or publisher that only the new settings name misses those messages.",
+        id="django_outbox.W117",
+    )
+
+
+def not_stored(name: str, patterns: Sequence[str]) -> checks.Warning:
+    return checks.Warning(
+        f"The consumer {name!r} gets no deliveries for {', '.join(patterns)}, because that is not"
+        " stored in the database yet.",
+        hint="Run manage.py migrate, or manage.py outbox_consumers --store.",
+        id="django_outbox.W118",
+    )
+
+
+def local_among_several(pattern: str, alias: str) -> checks.Warning:
+    return checks.Warning(
+        f"The route {pattern!r} in OUTBOX['ROUTES'] names the local publisher {alias!r} beside"
+        " others. Its consumers run in the relay's thread, so a slow one delays all publishers.",
+        hint="Use django_outbox.publishers.database.DatabasePublisher, and run outbox_consume.",
+        id="django_outbox.W119",
+    )

@@ -1,0 +1,143 @@
+"""``manage.py outbox_consumers``: list, store and remove the consumers of the database transport."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from contextlib import nullcontext
+from typing import Any
+
+from django.core.management.base import CommandError
+from django.db import connections
+
+from django_outbox.databases import outbox_alias, serving
+from django_outbox.deliveries.destinations import store_consumers, unstored_patterns
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.management.arguments import (
+    ProgressLine,
+    database_errors_in_words,
+    interruption_in_words,
+    not_empty,
+    outbox_errors_in_words,
+    topic_pattern,
+)
+from django_outbox.management.output import OutboxCommand
+from django_outbox.models import DestinationKind
+from django_outbox.operations.dead_deliveries import queue_of
+from django_outbox.operations.stored_consumers import (
+    Stored,
+    check_pattern_removal,
+    check_removal,
+    older_relays,
+    remove,
+    remove_patterns,
+    stored_destinations,
+)
+
+
+class Command(OutboxCommand):
+    """Shows for whom the relays create deliveries, and removes a stored consumer or pattern."""
+
+    help = (
+        "Lists the consumers that are stored in the database, for which the relays create"
+        " deliveries, and compares them with the code. Use --remove when a consumer or one of its"
+        " patterns is gone for good."
+    )
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        what = parser.add_mutually_exclusive_group()
+        what.add_argument(
+            "--store",
+            action="store_true",
+            help="Store the consumers and patterns that the code declares, as migrate does.",
+        )
+        what.add_argument(
+            "--remove",
+            type=not_empty,
+            metavar="NAME",
+            help="Remove this consumer and its finished deliveries. Write publisher:ALIAS for a"
+            " publisher that no route names any more.",
+        )
+        how = parser.add_mutually_exclusive_group()
+        how.add_argument(
+            "--pattern",
+            action="append",
+            type=topic_pattern,
+            help="With --remove: remove only this pattern, and keep all deliveries. Can be repeated.",
+        )
+        how.add_argument(
+            "--delete-deliveries",
+            action="store_true",
+            help="With --remove: also delete the open and dead deliveries, which are then never handled.",
+        )
+        parser.add_argument(
+            "--dry-run", action="store_true", help="With --remove: show what would be removed."
+        )
+        parser.add_argument(
+            "--database", choices=list(connections), help="The alias of the outbox's database."
+        )
+
+    @database_errors_in_words()
+    def handle(self, *args: Any, **options: Any) -> None:
+        for name in ("pattern", "delete_deliveries", "dry_run"):
+            if options[name] and not options["remove"]:
+                raise CommandError(f"--{name.replace('_', '-')} can only be used with --remove.")
+        given = options["database"]
+        with (
+            outbox_errors_in_words(),
+            interruption_in_words(),
+            serving(given) if given else nullcontext(),
+        ):
+            alias = store_for(given or outbox_alias()).database.alias
+            if options["store"]:
+                store_consumers(using=alias)
+            if options["remove"]:
+                self._remove(_named(options["remove"].strip(), alias), options)
+            else:
+                self._list(alias)
+
+    def _list(self, alias: str) -> None:
+        found = stored_destinations(alias)
+        for each in found:
+            destination, deliveries = each.destination, each.deliveries
+            self.stdout.write(
+                f"{queue_of(destination)}  {deliveries.open().count():,} open,"
+                f" {deliveries.dead().count():,} dead  {' '.join(destination.patterns)}".rstrip()
+            )
+            if not each.is_in_use:
+                self.stdout.write("  Not used by this code and these settings.")
+            elif each.undeclared_patterns:
+                self.stdout.write(f"  Not declared: {' '.join(each.undeclared_patterns)}")
+        if not found:
+            self.stdout.write("No consumer is stored.")
+        for name, missing in unstored_patterns(alias).items():
+            self.stdout.write(
+                f"Not stored yet: {' '.join(missing)} of {name!r}. Run migrate, or this command"
+                " with --store."
+            )
+        if older := older_relays(alias):
+            self.stdout.write(f"Relays that are too old for deliveries: {', '.join(older)}.")
+
+    def _remove(self, stored: Stored, options: dict[str, Any]) -> None:
+        name, patterns = queue_of(stored.destination), options["pattern"]
+        with_deliveries, verb = options["delete_deliveries"], "Removed"
+        if options["dry_run"]:
+            verb = "Would remove"
+        if patterns:
+            (check_pattern_removal if options["dry_run"] else remove_patterns)(stored, patterns)
+            self.stdout.write(f"{verb} {' '.join(patterns)} from {name}.")
+            return
+        if options["dry_run"]:
+            check_removal(stored, with_deliveries=with_deliveries)
+            number = stored.deliveries.count()
+        else:
+            with ProgressLine(self.stderr, options["verbosity"]) as progress:
+                number = remove(stored, with_deliveries=with_deliveries, progress=progress)
+        self.stdout.write(f"{verb} {name} and its deliveries ({number:,}).")
+
+
+def _named(name: str, alias: str) -> Stored:
+    known = {queue_of(each.destination): each for each in stored_destinations(alias)}
+    found = known.get(f"{DestinationKind.CONSUMER}:{name}") or known.get(name)
+    if found is None:
+        raise CommandError(f"{name!r} is not stored. Stored: {', '.join(known) or 'nothing'}.")
+    return found

@@ -1,0 +1,169 @@
+"""Compare the stored consumers with the code, and remove those that an operator no longer wants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.deliveries.destinations import has_deliveries, routed_consumers, uses_deliveries
+from django_outbox.exceptions import OutboxError
+from django_outbox.models import (
+    Delivery,
+    DeliveryQuerySet,
+    DeliveryStatus,
+    Destination,
+    DestinationKind,
+    RelayProcess,
+)
+from django_outbox.operations.changes import CHUNK
+
+_FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
+
+
+class RemovalRefused(OutboxError):
+    """A stored consumer or one of its patterns was not removed. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """A stored consumer or publisher, compared with this process's code and settings."""
+
+    destination: Destination
+    is_in_use: bool
+    """Whether the code declares the consumer on a route to the database, or a route names the publisher."""
+    undeclared_patterns: tuple[str, ...]
+    """The stored patterns that the code does not declare."""
+
+    @property
+    def deliveries(self) -> DeliveryQuerySet:
+        """Return the destination's deliveries."""
+        return Delivery.objects.using(self.destination._state.db).filter(
+            destination=self.destination
+        )
+
+
+def stored_destinations(using: str | None = None) -> list[Stored]:
+    """Return the stored consumers, and the publishers that deliveries are forwarded to."""
+    alias = using or outbox_alias()
+    if not has_deliveries(alias):
+        return []
+    kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+    rows = Destination.objects.using(alias).filter(kind__in=kinds).order_by("kind", "name")
+    return [compared(each) for each in rows]
+
+
+def compared(destination: Destination) -> Stored:
+    """Compare a stored consumer or publisher with the code and the settings."""
+    if destination.kind == DestinationKind.PUBLISHER:
+        return Stored(destination, destination.name in outbox_settings().routes.publishers, ())
+    declared = next((each for each in routed_consumers() if each.name == destination.name), None)
+    wanted = declared.patterns if declared else ()
+    undeclared = tuple(each for each in destination.patterns if each not in wanted)
+    return Stored(destination, declared is not None, undeclared)
+
+
+def undeclared_consumers(using: str | None = None) -> list[Stored]:
+    """Return the stored consumers that this code does not declare, or declares with fewer patterns."""
+    return [
+        each
+        for each in stored_destinations(using)
+        if each.destination.kind == DestinationKind.CONSUMER
+        and (not each.is_in_use or each.undeclared_patterns)
+    ]
+
+
+def older_relays(using: str | None = None) -> list[str]:
+    """Return the names of the running relays that know no deliveries, if the settings use deliveries."""
+    if not uses_deliveries(outbox_settings()):
+        return []
+    older = RelayProcess.objects.using(using or outbox_alias()).without("deliveries")
+    return sorted(older.values_list("name", flat=True))
+
+
+def check_pattern_removal(stored: Stored, patterns: Sequence[str]) -> None:
+    """Raise ``RemovalRefused`` unless ``remove_patterns`` would remove these patterns."""
+    name, known = stored.destination.name, stored.destination.patterns
+    for pattern in patterns:
+        if pattern not in known:
+            raise RemovalRefused(
+                f"{name!r} has no stored pattern {pattern!r}. Stored: {', '.join(known) or 'none'}."
+            )
+        if pattern not in stored.undeclared_patterns:
+            raise RemovalRefused(
+                f"The code still declares {pattern!r} for {name!r}, so the next worker would store it"
+                " again. Deploy code without it first."
+            )
+
+
+def remove_patterns(stored: Stored, patterns: Sequence[str]) -> None:
+    """Stop creating deliveries for these patterns. The deliveries that exist are not changed.
+
+    :raises RemovalRefused: If a pattern is not stored, or the code still declares it.
+    """
+    check_pattern_removal(stored, patterns)
+    database = database_for(stored.deliveries.db)
+    rows = Destination.objects.using(database.alias).filter(pk=stored.destination.pk)
+
+    def update() -> None:
+        with database.transaction():
+            # A newer worker may have added a pattern since the destination was read.
+            for current in rows.select_for_update():
+                rows.update(patterns=[each for each in current.patterns if each not in patterns])
+
+    database.retrying(update)
+
+
+def check_removal(stored: Stored, *, with_deliveries: bool) -> None:
+    """Raise ``RemovalRefused`` unless ``remove`` would remove the consumer or publisher."""
+    destination = stored.destination
+    if stored.is_in_use:
+        raise RemovalRefused(
+            f"The {destination.kind} {destination.name!r} is still in use, so it would be stored again."
+            " Remove it from the code or from OUTBOX['ROUTES'], and deploy that first."
+        )
+    if not with_deliveries:
+        waiting, dead = stored.deliveries.open().count(), stored.deliveries.dead().count()
+        if waiting or dead:
+            raise RemovalRefused(
+                f"The {destination.kind} {destination.name!r} has {waiting:,} open and {dead:,} dead"
+                " deliveries. Let a worker handle them first, or delete them too (--delete-deliveries)."
+            )
+
+
+def remove(
+    stored: Stored,
+    *,
+    with_deliveries: bool = False,
+    progress: Callable[[int], object] = lambda deleted: None,
+) -> int:
+    """Delete a stored consumer or publisher with all its deliveries, and return their number.
+
+    Each chunk of deliveries commits by itself. If the call is interrupted, repeat it. The messages and the
+    inbox are not changed.
+
+    :param with_deliveries: Whether to delete open and dead deliveries too, which are then never handled.
+    :raises RemovalRefused: If it is still in use, or it has open or dead deliveries that may not be deleted.
+    """
+    check_removal(stored, with_deliveries=with_deliveries)
+    remove_patterns(stored, stored.undeclared_patterns)
+    database, deleted, last = database_for(stored.deliveries.db), 0, 0
+    deletable = (
+        stored.deliveries if with_deliveries else stored.deliveries.filter(status__in=_FINISHED)
+    )
+    ordered = deletable.order_by("id").values_list("id", flat=True)
+    while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
+        database.retrying(deletable.filter(id__in=ids).only("id").delete)
+        deleted, last = deleted + len(ids), ids[-1]
+        progress(deleted)
+
+    def delete_the_rest() -> int:
+        with database.transaction():
+            # The fan-out takes this lock too, and creates nothing for a destination that is gone.
+            rows = Destination.objects.using(database.alias).filter(pk=stored.destination.pk)
+            list(rows.select_for_update())
+            check_removal(stored, with_deliveries=with_deliveries)
+            return rows.delete()[1].get(Delivery._meta.label, 0)
+
+    return deleted + database.retrying(delete_the_rest)

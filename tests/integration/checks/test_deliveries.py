@@ -1,0 +1,70 @@
+"""The checks of the database transport and of routes with several publishers."""
+
+import pytest
+from django.core import checks
+
+from django_outbox.checks import deliveries
+from django_outbox.conf import LOCAL_PUBLISHER, settings_problems
+from django_outbox.consumers.registry import register_declared
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.models import RelayProcess
+from django_outbox.relay.loop import Relay
+from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed
+
+TWO = {**PUBLISHERS, "local": {"BACKEND": LOCAL_PUBLISHER}}
+
+
+def ids(check):
+    return [each.id for each in check(databases=["default"])]
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"publisher": []}, "['publisher']"),
+        ({"publisher": ["default", 1]}, "['publisher']"),
+        ({"publisher": ["default", "default"]}, "['publisher']"),
+        ({"publisher": ["default", "typo"]}, "'typo'"),
+        ({"publisher": ["default", "local"], "published_by": "debezium"}, "'debezium'"),
+    ],
+)
+def test_a_wrong_list_of_publishers_is_refused(outbox_settings, options, named):
+    outbox_settings(PUBLISHERS=TWO, ROUTES=[("#", options)])
+    [(problem, _)] = settings_problems()
+    assert named in problem
+
+
+def test_the_local_publisher_beside_others_is_reported(outbox_settings):
+    outbox_settings(PUBLISHERS=TWO, ROUTES=[("#", {"publisher": ["default", "local"]})])
+    assert "django_outbox.W119" in [each.id for each in checks.run_checks(tags=["django_outbox"])]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+def test_mongodb_is_refused(database, outbox_settings):
+    outbox_settings(PUBLISHERS=TWO, ROUTES=[("#", {"publisher": "local"})])
+    assert ids(deliveries.check_routes) == ids(deliveries.check_stored_consumers) == []
+    outbox_settings(ROUTES=[("#", {})])
+    assert ids(deliveries.check_routes) == ["django_outbox.E115"]
+
+
+def test_stored_consumers_are_compared_with_the_code(database, outbox_settings):
+    outbox_settings(PUBLISHERS=PUBLISHERS)
+    with deployed(consumer("ledger")):
+        assert ids(deliveries.check_stored_consumers) == []
+        register_declared(consumer("new"))
+        assert ids(deliveries.check_stored_consumers) == ["django_outbox.W118"]
+        store_consumers([consumer("new"), consumer("gone"), consumer("ledger", "invoice.*")])
+        assert ids(deliveries.check_stored_consumers) == ["django_outbox.W116"] * 2
+
+
+def test_an_older_relay_is_reported_while_it_runs(database, outbox_settings):
+    older = RelayProcess.objects.create(name="old:1", version="0.1.0")
+    assert ids(deliveries.check_relays) == []
+    outbox_settings(PUBLISHERS=PUBLISHERS)
+    assert ids(deliveries.check_relays) == ["django_outbox.W117"]
+    older.delete()
+    found = []
+    Relay(watcher=lambda condition: found.append(ids(deliveries.check_relays))).drain()
+    assert found
+    assert not any(found)
