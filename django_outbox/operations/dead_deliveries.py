@@ -164,6 +164,7 @@ def _letter(delivery: Delivery, message: Message | None) -> DeadLetter:
         reason=delivery.last_error,
         queue="",
         given_up_at=delivery.finished_at and as_utc(delivery.finished_at),
+        cause=delivery.last_cause,
         headers={},
         body=b"" if message is None else message.body.encode(),
         decode=partial(_existing, message),

@@ -27,6 +27,7 @@ from django_outbox.batches import (
     Retry,
     Settlement,
 )
+from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import OutboxSettings
 from django_outbox.databases import Database
 from django_outbox.databases.claims import Lease
@@ -260,7 +261,10 @@ class Forwarder:
     def _write(self, outcomes: Sequence[tuple[ClaimedDelivery, Settlement]]) -> None:
         store = self._store
         done, released, unroutable = [], [], []
+        by_cause = defaultdict[str, list[int]](list)
         for delivery, settlement in outcomes:
+            if isinstance(settlement, Retry | Dead):
+                by_cause[settlement.last_cause[:CAUSE_LENGTH]].append(delivery.id)
             match settlement:
                 case Published():
                     done.append(delivery)
@@ -279,6 +283,8 @@ class Forwarder:
                     released.append(delivery)
         if done:
             store.finish(done)
+        for cause, ids in by_cause.items():
+            self._deliveries.filter(id__in=ids).update(last_cause=cause)
         if unroutable:
             first = self._deliveries.filter(id__in=unroutable, unroutable_since=None)
             first.update(unroutable_since=DatabaseNow())
