@@ -90,7 +90,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         ],
     }
     try:
-        stores = AllDeadLetters()
+        stores = AllDeadLetters(needs_database=True)
         queues = stores.queues()
         if selection is not None and queues:
             queue, letter_id = form.cleaned_data["queue"] or queues[0], form.cleaned_data["id"]

@@ -17,9 +17,11 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError
 from django.db.models import Q
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
+from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import OutboxError
 from django_outbox.logs import messages_in_words
 from django_outbox.management.output import OutboxCommand
@@ -328,7 +330,7 @@ class ActionCommand(OutboxCommand):
 
     def _mention_dead_deliveries(self, selection: Selection) -> None:
         """Name the command for dead deliveries, whose messages are published and so are not selected."""
-        if Status.DEAD not in selection.statuses:
+        if Status.DEAD not in selection.statuses or not uses_deliveries(outbox_settings()):
             return
         if selection.aggregate_type or selection.aggregate_id or selection.correlation_id:
             return  # Dead letters cannot be selected by these.

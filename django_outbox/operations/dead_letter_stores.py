@@ -17,14 +17,18 @@ from django_outbox.publishers.registry import all_brokers
 class AllDeadLetters:
     """Finds the store of each queue, for commands and the admin. Create one for each command or request.
 
+    :param needs_database: Read the database even if the settings create no deliveries. Without this, a project
+        that uses only brokers can reach its dead letters while its database is down.
     :raises ImproperlyConfiguredOutbox: If the broker settings are invalid.
     """
 
-    def __init__(self) -> None:
-        tables: list[SearchableStore] = [DeadDeliveries.stored_in(outbox_alias())]
-        self._tables = tables
-        self._in_tables = {queue: store for store in tables for queue in store.queues()}
-        needs_no_broker = bool(self._in_tables) or uses_deliveries(outbox_settings())
+    def __init__(self, *, needs_database: bool = False) -> None:
+        delivers = uses_deliveries(outbox_settings())
+        self._tables: list[SearchableStore] = []
+        if delivers or needs_database:
+            self._tables.append(DeadDeliveries.stored_in(outbox_alias()))
+        self._in_tables = {queue: store for store in self._tables for queue in store.queues()}
+        needs_no_broker = delivers or bool(self._in_tables)
         # A project that has neither tables nor a broker gets the broker's error, which names the setting.
         is_absent = needs_no_broker and not any(each.is_configured for each in all_brokers())
         self._brokers = None if is_absent else BrokerQueues(dead_letters())

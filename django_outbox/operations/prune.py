@@ -367,10 +367,10 @@ def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]
     every_row = rows.due
     while ends is None or monotonic() < ends:
         if rows.resumes_at:
-            first = rows.due.values_list(rows.resumes_at, flat=True).first()
-            if first is None:
+            first = _first_values(rows.due, rows.resumes_at, 1)
+            if not first:
                 return True
-            rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": first}))
+            rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": first[0]}))
         gone, may_find_more = _delete_chunk(rows, chunk)
         counts[rows.name] += gone
         if gone == 0 or not may_find_more:
@@ -378,11 +378,20 @@ def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]
     return False
 
 
+def _first_values(due: QuerySet[Any], column: str, most: int) -> list[Any]:
+    """Return a column of the first rows, reading indexes whatever the table's statistics say."""
+    database = database_for(due.db)
+    with database.transaction() as cursor:
+        database.walk_indexes(cursor)
+        return list(due.values_list(column, flat=True)[:most])
+
+
 def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
     """Delete one chunk of expired rows. Return their number and whether more may remain."""
     if rows.due.model is Delivery:
-        due = list(rows.due.values_list("pk", flat=True)[:chunk])
-        return changes.delete(rows.due.filter(pk__in=due)), len(due) == chunk
+        due = _first_values(rows.due, "pk", chunk)
+        deliveries = Delivery.objects.using(rows.due.db).filter(pk__in=due)
+        return changes.delete(deliveries), len(due) == chunk
     if rows.archive is None:
         gone = _delete_rows(rows.due, chunk, rechecks=bool(rows.resumes_at))
         return gone, gone == chunk
@@ -408,7 +417,7 @@ def _delete_rows(due: QuerySet[Any], most: int, *, rechecks: bool) -> int:
             ids = sorted(locked[:most])
             if ids and rechecks:
                 # A replay may have created a delivery between this statement's snapshot and its lock.
-                ids = sorted(due.filter(pk__in=ids).values_list("pk", flat=True))
+                ids = sorted(due.filter(pk__in=ids).order_by().values_list("pk", flat=True))
             if ids:
                 # With a receiver of delete signals Django loads the rows: load only their keys.
                 rows = due.model._base_manager.using(due.db).filter(pk__in=ids)

@@ -88,8 +88,10 @@ class Command(OutboxCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         selection = _selection(options)
         with outbox_errors_in_words(), interruption_in_words():
-            stores = AllDeadLetters()
-            queues = stores.queues(options["queue"] or ())
+            names = options["queue"] or ()
+            is_named = any(name.startswith(("consumer:", "publisher:")) for name in names)
+            stores = AllDeadLetters(needs_database=is_named)
+            queues = stores.queues(names)
             if not queues:
                 raise CommandError(
                     "No queues are configured in the settings. Specify one with --queue."

@@ -68,7 +68,7 @@ def test_a_message_that_a_delivery_needs_is_reencrypted(person, settings, status
     Relay().drain()
     end(to("ledger"), status)
     rings = settings.OUTBOX_ENCRYPTION["KEYRINGS"]
-    new = "b:primary:ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
+    new = "b:primary:vsZh2rQ9jNBlFp4K/ju6rF2pytnCpJXReD3F9566KU0="
     ring = f"{new},{rings['default'].replace(':primary:', ':retired:')}"
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**rings, "default": ring}}
     source, task = PayloadSource(), rotation.Task(using="default", limit=10)
