@@ -9,6 +9,7 @@ more statements (waiting.py). Nothing has to run after the commit.
 from __future__ import annotations
 
 import json
+import os
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, Literal, NoReturn, TypeAlias, cast, overload
+from typing import Any, Literal, NamedTuple, NoReturn, TypeAlias, cast, overload
 from uuid import UUID
 
 from django.db import DatabaseError
@@ -27,10 +28,15 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, compat, database_for, outbox_alias
 from django_outbox.databases.base import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT, NewMessage
+from django_outbox.encryption import subject_keys
+from django_outbox.encryption.crypto import KEY_ID_LENGTH, SubjectSecret
+from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.jwe import WRAPPER
+from django_outbox.encryption.subjects import Subject
 from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import EventType
-from django_outbox.event_types.sealing import seal_members, tag_of
+from django_outbox.event_types.sealing import erased_members, seal_members, subject_in, tag_of
+from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import (
     DuplicateMessageId,
     EffectUndone,
@@ -294,6 +300,7 @@ def enqueue(
     :raises DuplicateMessageId: The message id already exists and ``on_conflict`` is ``"raise"``.
     :raises RefusedMessage: An argument is invalid. The error names it. No event was written, and
         the transaction can continue.
+    :raises SubjectErased: The event has personal data of an erased person. No event was written.
     """
     __traceback_hide__ = True
     _check_on_conflict(on_conflict)
@@ -465,22 +472,53 @@ _Prepared: TypeAlias = tuple[NewMessage, OutboxMessage]
 """The row to be written, and the instance that the caller gets for it."""
 
 
+class _Unsealed(NamedTuple):
+    """An event of a batch, in plaintext, that waits for the key of its subject."""
+
+    event_type: EventType
+    text: str
+    subject: Subject
+
+
 def _batches(events: Iterable[Event], alias: str) -> Iterator[list[_Prepared]]:
     """Prepare the events, and yield them in batches that each fit into one statement."""
+    __traceback_hide__ = True
     batch: list[_Prepared] = []
+    unsealed: dict[int, _Unsealed] = {}
     size = 0
     for position, event in enumerate(events):
+        later: list[_Unsealed] = []
         try:
-            prepared = _prepared(alias, *_FIELDS(event))
+            prepared = _prepared(alias, *_FIELDS(event), later=later)
         except RefusedMessage as refused:
             refused.position = position
             raise
         size += prepared[0].size
         if batch and (len(batch) == ROWS_PER_STATEMENT or size > BYTES_PER_STATEMENT):
-            yield batch
-            batch, size = [], prepared[0].size
+            yield _with_subject_keys(batch, unsealed, alias)
+            batch, unsealed, size = [], {}, prepared[0].size
+        if later:
+            unsealed[len(batch)] = later[0]
         batch.append(prepared)
-    yield batch
+    yield _with_subject_keys(batch, unsealed, alias)
+
+
+def _with_subject_keys(
+    batch: list[_Prepared], unsealed: Mapping[int, _Unsealed], alias: str
+) -> list[_Prepared]:
+    """Fetch the keys of all subjects at once, and encrypt the events at these positions."""
+    __traceback_hide__ = True
+    if not unsealed:
+        return batch
+    keys = subject_keys.secrets_for_writing({each.subject for each in unsealed.values()}, alias)
+    for position, (event_type, text, subject) in unsealed.items():
+        row, message = batch[position]
+        if (key := keys[subject]) is None:
+            raise subject_keys.erased_error(subject, event_type.topic)
+        message.payload = json.loads(text)
+        seal_members(event_type, message.payload, row.message_id, alias, key)
+        batch[position] = row._replace(payload=write_json(message.payload)), message
+    return batch
 
 
 def _prepared(
@@ -496,11 +534,16 @@ def _prepared(
     available_at: datetime | None,
     delay: timedelta | float | None,
     schema_version: int,
+    *,
+    later: list[_Unsealed] | None = None,
 ) -> _Prepared:
     """Validate and encrypt an event. Raise a ``RefusedMessage`` for the first invalid field.
 
     This runs in every transaction that enqueues, so it avoids function calls for arguments that
     were not given.
+
+    If ``later`` is given and the event needs the key of its subject, the event is appended to that
+    list. The row then has its final size, but the caller must encrypt its payload.
     """
     __traceback_hide__ = True
     settings = outbox_settings()
@@ -550,7 +593,7 @@ def _prepared(
             check_sealed(topic, identity, json.loads(text))
     else:
         payload, text, index_tag = _sealed(
-            event_type, payload, identity, aggregate_id, sequence, alias
+            event_type, payload, identity, aggregate_id, sequence, alias, later
         )
     size = byte_length(text) + byte_length(headers_text)
     if size > settings.max_message_bytes:
@@ -607,6 +650,7 @@ def _sealed(
     aggregate_id: str,
     sequence: int | None,
     alias: str,
+    later: list[_Unsealed] | None,
 ) -> tuple[Any, str, str]:
     """Return a registered event's payload as it will be stored, its JSON text and its blind index tag."""
     __traceback_hide__ = True
@@ -619,6 +663,8 @@ def _sealed(
         raise InvalidPayload(event_type.topic, "payload", str(error)) from None
     limit = outbox_settings().max_message_bytes
     text = json_text(event_type.topic, payload, is_event=True, limit=limit)
+    if event_type.subject is not None and any(erased_members(payload)):
+        raise SubjectErased("the payload has a value of an erased person.", place=event_type.topic)
     # Work on a decoded copy. Its dates are strings, and encrypting it leaves the caller's data alone.
     tree = json.loads(text)
     if _SEALED in text:
@@ -627,11 +673,37 @@ def _sealed(
     if payload is not given and type(given) is not event_type.definition:
         check_marks(event_type, type(given), tree)
     index_tag = tag_of(event_type, tree, alias) if event_type.index_by else ""
+    key = None
+    if event_type.subject is not None and (
+        index_tag or any(event_type.sensitive_fields.members(tree, Mark.SENSITIVE))
+    ):
+        key = _subject_key(event_type, tree, text, alias, later)
     if not event_type.has_personal:
         return payload, text, index_tag
-    seal_members(event_type, tree, message_id, alias)
+    seal_members(event_type, tree, message_id, alias, key)
     # The plaintext is already validated. Encryption adds one level, and MAX_DEPTH leaves room for it.
     return tree, write_json(tree), index_tag
+
+
+def _subject_key(
+    event_type: EventType, tree: Any, text: str, alias: str, later: list[_Unsealed] | None
+) -> SubjectSecret:
+    """Return the key of the event's subject, or a throwaway key if the event is encrypted later."""
+    __traceback_hide__ = True
+    subject = subject_in(event_type, tree)
+    if subject is None:
+        reason = (
+            "has personal data, so the field that its event type names in subject= must hold an"
+            " integer or a text of at most 200 characters."
+        )
+        raise InvalidPayload(event_type.topic, "payload", reason)
+    if later is not None:
+        later.append(_Unsealed(event_type, text, subject))
+        return SubjectSecret("0" * KEY_ID_LENGTH, os.urandom(32))
+    key = subject_keys.secrets_for_writing([subject], alias)[subject]
+    if key is None:
+        raise subject_keys.erased_error(subject, event_type.topic)
+    return key
 
 
 def _instance(

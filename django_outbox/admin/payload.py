@@ -24,6 +24,7 @@ from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, member_kid
 from django_outbox.encryption.masking import MASK
+from django_outbox.encryption.subjects import Erased
 from django_outbox.event_types.sealing import open_members, personal_members
 from django_outbox.event_types.sensitive_fields import Member
 
@@ -96,4 +97,6 @@ def _opened(topic: str, event_id: UUID | str, member: Member) -> SafeString:
                 MASK,
                 str(error),
             )
+    if isinstance(member.value, Erased):
+        return format_html('<span class="outbox-masked">{}</span>', _("(erased)"))
     return format_html('<mark class="outbox-revealed">{}</mark>', pretty(member.value))

@@ -54,6 +54,7 @@ from django_outbox.databases import database_for
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import lost_connection
+from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import MessageInProgress, is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
@@ -524,7 +525,7 @@ class _Batch:
         try:
             with consuming(work):
                 self.database.notice_lost_client()
-                results = self.database.retrying(lambda: self._in_one_transaction(received))
+                results = self._commit(received)
                 work.processed = [results[each.position] for each in received]
             self.results |= results
         except BaseException as error:
@@ -543,14 +544,26 @@ class _Batch:
                 self.process(received[:middle])
                 self.process(received[middle:])
 
-    def _in_one_transaction(self, received: Sequence[_BatchItem]) -> dict[int, Processed]:
+    def _commit(self, received: Sequence[_BatchItem]) -> dict[int, Processed]:
+        run = partial(self._in_one_transaction, received)
+        try:
+            return self.database.retrying(run)
+        except Exception as error:
+            # A larger batch is split first, to find the message about the erased person.
+            if len(received) > 1 or not is_about_erased(error):
+                raise
+        return self.database.retrying(partial(run, is_erased=True))
+
+    def _in_one_transaction(
+        self, received: Sequence[_BatchItem], *, is_erased: bool = False
+    ) -> dict[int, Processed]:
         handled: list[Message] = []
         messages = [each.message for each in received]
         try:
             with effect_transaction(self.database, self.declared.name, messages):
                 new = self._insert(received)
                 fresh = self._advance(new)
-                if fresh:
+                if fresh and not is_erased:
                     effect = self.database.begin_effect()
                     self._handle([each.message for each in fresh])
                     handled = [each.message for each in fresh]
@@ -564,7 +577,10 @@ class _Batch:
         return {
             **{each.position: Processed.DUPLICATE for each in received},
             **{each.position: Processed.STALE for each in new},
-            **{each.position: Processed.HANDLED for each in fresh},
+            **{
+                each.position: Processed.ERASED if is_erased else Processed.HANDLED
+                for each in fresh
+            },
         }
 
     def _insert(self, received: Sequence[_BatchItem]) -> list[_BatchItem]:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from functools import reduce
+from functools import partial, reduce
 from operator import or_
 from typing import cast
 from uuid import NAMESPACE_URL, UUID, uuid5
@@ -42,6 +42,7 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
     UnknownKey,
     WrongKey,
+    is_about_erased,
     provider_outage,
 )
 from django_outbox.error_details import error_message
@@ -92,7 +93,8 @@ def process_once(
     :param message: The received message.
     :param handler: A function to call instead of the consumer's own handler. If you pass one,
         ``consumer`` can be any name, even one that was not declared with ``@consumer``.
-    :returns: ``Processed.HANDLED``, ``Processed.DUPLICATE`` or ``Processed.STALE``.
+    :returns: ``Processed.HANDLED``, ``Processed.DUPLICATE``, ``Processed.STALE`` or
+        ``Processed.ERASED``.
     :raises MessageInProgress: Another worker is still processing the message after a few seconds of
         waiting. Try again later.
     :raises UnknownConsumer: No consumer has this name, and no ``handler`` was given.
@@ -122,11 +124,22 @@ def process(declared: Consumer, message: Message) -> Processed:
     database.notice_lost_client()
     if processed_unbound(database.alias, inbox_name(declared), [message]):
         return Processed.DUPLICATE
-    return database.retrying(lambda: _process_in_transaction(declared, message, row, database))
+    run = partial(_process_in_transaction, declared, message, row, database)
+    try:
+        return database.retrying(run)
+    except Exception as error:
+        if not is_about_erased(error):
+            raise
+    return database.retrying(partial(run, is_erased=True))
 
 
 def _process_in_transaction(
-    declared: Consumer, message: Message, row: Mapping[str, object], database: Database
+    declared: Consumer,
+    message: Message,
+    row: Mapping[str, object],
+    database: Database,
+    *,
+    is_erased: bool = False,
 ) -> Processed:
     has_returned = False
     try:
@@ -138,6 +151,8 @@ def _process_in_transaction(
                     is_fresh = advance(database.alias, inbox_name(declared), message)
                 if not is_fresh:
                     return Processed.STALE
+            if is_erased:
+                return Processed.ERASED
             effect = database.begin_effect()
             handle(declared, message)
             has_returned = True
@@ -230,9 +245,15 @@ def _process_seen(declared: Consumer, message: Message, row: Mapping[str, object
     seen = inbox_for(inbox_alias(declared), Mode.SEEN)
     if seen.contains(inbox_name(declared), message):
         return Processed.DUPLICATE
-    handle(declared, message)
+    processed = Processed.HANDLED
+    try:
+        handle(declared, message)
+    except Exception as error:
+        if not is_about_erased(error):
+            raise
+        processed = Processed.ERASED
     seen.add(inbox_name(declared), row)
-    return Processed.HANDLED
+    return processed
 
 
 def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:

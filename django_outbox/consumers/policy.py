@@ -38,6 +38,10 @@ class Processed(Enum):
     """The handler was not called, because the consumer has already seen the same or a higher
     sequence number for this aggregate. The message is recorded as processed.
     """
+    ERASED = auto()
+    """The handler tried to store data for an erased person, so its changes were rolled back. The
+    message is recorded as processed.
+    """
 
 
 class Failure(Enum):

@@ -38,7 +38,12 @@ from django_outbox.consumers.registry import (
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.exceptions import EncryptionError, provider_outage
+from django_outbox.encryption.exceptions import (
+    EncryptionError,
+    SubjectErased,
+    is_about_erased,
+    provider_outage,
+)
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.error_details import error_traceback
@@ -254,7 +259,7 @@ def run_task(message: Message) -> None:
         if is_interrupt(raised):
             raise
         error, failed = raised, failure_of(raised, _alias())
-        is_finished = _is_given_up(message, failed)
+        is_finished = is_about_erased(raised) or _is_given_up(message, failed)
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
             _note_error(run, raised, failed, is_final=is_finished)
     # Send the signal outside the except block. Otherwise, Django's signal receiver would log the
@@ -345,7 +350,10 @@ def _attempt(message: Message, run: TaskRun) -> bool:
             mode=Mode.TRANSACTIONAL,
             handler=lambda _: _succeed(message, run, _call(result)),
         )
-        return process(in_transaction, message) is Processed.HANDLED
+        processed = process(in_transaction, message)
+        if processed is Processed.ERASED:
+            raise SubjectErased("the task tried to store data for an erased person.")
+        return processed is Processed.HANDLED
     returned = _call(result)
     try:
         _succeed(message, run, returned)

@@ -137,3 +137,8 @@ class SubjectErased(EncryptionError):
 
 class ErasureRefused(EncryptionError):
     """The erasure would also destroy another person's data, or would miss data. Nothing changed."""
+
+
+def is_about_erased(error: BaseException) -> bool:
+    """Return whether the error is ``SubjectErased``, or was raised explicitly from one."""
+    return isinstance(error, SubjectErased) or isinstance(error.__cause__, SubjectErased)

@@ -7,6 +7,10 @@ topic, so a consumer can be given the key for just one topic. The protected head
 message id (``msg``), the field's JSON pointer (``ptr``, RFC 6901) and the topic (``top``).
 Decryption verifies all three.
 
+If the event type names its subject, the person's key takes the place of the keyring's key, and the
+header has ``"per": "subject"``. A field whose value an erasure has removed holds ``null``, and its
+header has ``"erased": true``.
+
 This module does not use Django and performs no I/O.
 """
 
@@ -17,7 +21,7 @@ import os
 import re
 from binascii import Error as Base64Error
 from binascii import a2b_base64, b2a_base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 from uuid import UUID
@@ -34,6 +38,7 @@ from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
     KeyringError,
+    SubjectErased,
     UnknownKey,
 )
 from django_outbox.encryption.keyrings import (
@@ -82,15 +87,66 @@ def seal_member(
     """
     __traceback_hide__ = True
     key = keyring.primary
-    header = (
-        f'{{"alg":"A256KW","enc":"A256GCM","kid":{_json(key.kid)},"msg":{_json(str(message_id))},'
-        f'"ptr":{_json(pointer)},"top":{_json(topic)}}}'
+    header = _header_text(key.kid, topic, message_id, pointer)
+    return _seal(plaintext_json, header, wrapping_key(key, topic), content_key, nonce)
+
+
+def seal_member_for_subject(
+    plaintext_json: str,
+    *,
+    key_id: str,
+    secret: bytes,
+    topic: str,
+    message_id: UUID | str,
+    pointer: str,
+    content_key: bytes | None = None,
+    nonce: bytes | None = None,
+) -> str:
+    """Encrypt one field like ``seal_member()``, but with a person's key."""
+    __traceback_hide__ = True
+    header = _header_text(key_id, topic, message_id, pointer, ',"per":"subject"')
+    wrapping = derive_uncached(secret, "payload", topic)
+    return _seal(plaintext_json, header, wrapping, content_key, nonce)
+
+
+def erased_member(*, keyring: Keyring, topic: str, message_id: UUID | str, pointer: str) -> str:
+    """Return an encrypted ``null`` that tells readers that the field's value has been erased."""
+    key = keyring.primary
+    header = _header_text(key.kid, topic, message_id, pointer, ',"erased":true')
+    return _seal("null", header, wrapping_key(key, topic), None, None)
+
+
+def member_prefix(kid: str) -> str:
+    """Return the text that every field encrypted with this key starts with, for searching."""
+    start = _header_start(kid).encode()
+    # The encoding of an incomplete group of three bytes depends on the bytes that follow.
+    return encode_bytes(start[: len(start) // 3 * 3])
+
+
+def _header_start(kid: str) -> str:
+    return f'{{"alg":"A256KW","enc":"A256GCM","kid":{_json(kid)},"msg":'
+
+
+def _header_text(kid: str, topic: str, message_id: UUID | str, pointer: str, more: str = "") -> str:
+    return (
+        f'{_header_start(kid)}{_json(str(message_id))},"ptr":{_json(pointer)},'
+        f'"top":{_json(topic)}{more}}}'
     )
+
+
+def _seal(
+    plaintext_json: str,
+    header: str,
+    wrapping: bytes,
+    content_key: bytes | None,
+    nonce: bytes | None,
+) -> str:
+    __traceback_hide__ = True
     protected = encode_bytes(header.encode())
     content_key = os.urandom(_KEY_BYTES) if content_key is None else content_key
     nonce = os.urandom(_NONCE_BYTES) if nonce is None else nonce
     sealed = AESGCM(content_key).encrypt(nonce, plaintext_json.encode(), protected.encode())
-    wrapped = aes_key_wrap(wrapping_key(key, topic), content_key)
+    wrapped = aes_key_wrap(wrapping, content_key)
     rest = _compact(wrapped, nonce, sealed[:-_TAG_BYTES], sealed[-_TAG_BYTES:])
     return f"{protected}.{rest}"
 
@@ -103,6 +159,7 @@ def open_member(
     message_id: UUID | str,
     pointer: str,
     topic_keys: Sequence[Key] = (),
+    subject_secrets: Callable[[str], bytes] | None = None,
 ) -> str:
     """Decrypt one field of an event payload.
 
@@ -114,7 +171,9 @@ def open_member(
     :param topic_keys: The keys that another service exported for this topic, as returned by
         ``parse_jwks()``. They are tried in addition to the keyring, even if the key ids are the
         same.
+    :param subject_secrets: A function that returns a person's key, given its id.
     :returns: The field's value as JSON.
+    :raises SubjectErased: If the value belongs to a person who has been erased.
     :raises UnknownKey: If none of the available keys encrypted the value.
     :raises KeyDisabled: If the value's key is disabled.
     :raises KeyDestroyed: If the value's key has been destroyed.
@@ -131,13 +190,37 @@ def open_member(
             raise ValueError
     except ValueError:
         raise DecryptionFailed(_FAILED, kid=kid) from None
-    content_key = _unwrap(wrapped, header, keyring, topic_keys)
+    if header.get("per") == "subject":
+        content_key = _unwrap_for_subject(wrapped, header, subject_secrets)
+    else:
+        content_key = _unwrap(wrapped, header, keyring, topic_keys)
     for name, expected in (("top", topic), ("msg", str(message_id)), ("ptr", pointer)):
         if header.get(name) != expected:
             raise DecryptionFailed(f"the field was encrypted for another {_WORDS[name]}.", kid=kid)
     try:
-        return AESGCM(content_key).decrypt(nonce, ciphertext + tag, protected.encode()).decode()
+        clear = AESGCM(content_key).decrypt(nonce, ciphertext + tag, protected.encode()).decode()
     except (InvalidTag, ValueError):
+        raise DecryptionFailed(_FAILED, kid=kid) from None
+    if header.get("erased") is True:
+        raise SubjectErased("the value has been erased.")
+    return clear
+
+
+def _unwrap_for_subject(
+    wrapped: bytes, header: Mapping[str, Any], subject_secrets: Callable[[str], bytes] | None
+) -> bytes:
+    __traceback_hide__ = True
+    kid = header["kid"]
+    if subject_secrets is None:
+        raise UnknownKey(
+            "is a person's key, which only the service that sent the event can use, with its"
+            ' keyring "subjects".',
+            kid=kid,
+        )
+    wrapping = derive_uncached(subject_secrets(kid), "payload", str(header.get("top")))
+    try:
+        return aes_key_unwrap(wrapping, wrapped)
+    except InvalidUnwrap:
         raise DecryptionFailed(_FAILED, kid=kid) from None
 
 
@@ -180,6 +263,21 @@ def member_kid(token: str) -> str:
     """
     kid: str = _header(_parts(token)[0])["kid"]
     return kid
+
+
+def member_subject_key(token: str) -> str | None:
+    """Return the id of the person's key that an encrypted field names, or None if it names none."""
+    with suppress(EncryptionError):
+        header = _header(_parts(token)[0])
+        return str(header["kid"]) if header.get("per") == "subject" else None
+    return None
+
+
+def is_erased_member(token: str) -> bool:
+    """Return whether the field's header says that ``erased_member()`` created it."""
+    with suppress(EncryptionError):
+        return _header(_parts(token)[0]).get("erased") is True
+    return False
 
 
 def member_place(token: str) -> dict[str, Any] | None:

@@ -11,7 +11,7 @@ the wrapped key cannot be moved to another row or person.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 from django.db import connections, router
@@ -135,6 +135,28 @@ def secret_by_id(key_id: str, using: str | None = None) -> SubjectSecret:
         " table, or activate the person's tenant.",
         kid=key_id,
     )
+
+
+def secret_reader(using: str | None = None) -> Callable[[str], bytes] | None:
+    """Return the ``subject_secrets`` argument of ``open_member()`` for the fields of one message.
+
+    The function that is returned looks each key up once, so do not keep it. The result is None if
+    the project has no persons' keys.
+    """
+    if not is_configured():
+        return None
+    known: dict[str, bytes | None] = {}
+
+    def read(key_id: str) -> bytes:
+        __traceback_hide__ = True
+        if key_id not in known:
+            try:
+                known[key_id] = secret_by_id(key_id, using).secret
+            except SubjectErased:
+                known[key_id] = None
+        return known[key_id] or unwrap(key_id, "").secret
+
+    return read
 
 
 def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:

@@ -104,6 +104,13 @@ class TopicSubject:
     #: Whether personal fields are encrypted with the person's key rather than the topic's key.
     has_own_key: bool
 
+    def named(self, identifier: Any) -> Subject | None:
+        """Return the subject that the value at the pointer names, or None if it is not an id."""
+        try:
+            return Subject(self.kind, identifier)
+        except InvalidSubject:
+            return None
+
 
 #: The event types that name a subject, by topic and version. The outbox's registry maintains it.
 topic_subjects: dict[tuple[str, int], TopicSubject] = {}

@@ -132,11 +132,21 @@ def _reader(kind: Any) -> Callable[[str], Any]:
             " so the payload cannot be converted to an instance. Pass the topic instead of"
             " the class, and read message.payload."
         )
-    library = _read(kind)[0] if dataclasses.is_dataclass(kind) else _libraries(kind)[0]
+    library = _reading_library(kind)
     if library.name == "pydantic":
         for each in _classes_within(kind, set()):
             _refuse_one_way_fields(each)
     return partial(library.read, kind)
+
+
+@cache
+def _reading_library(kind: Any) -> _Library:
+    return _read(kind)[0] if dataclasses.is_dataclass(kind) else _libraries(kind)[0]
+
+
+def part_reader(kind: Any) -> Callable[[Any, str], Any]:
+    """Return a function that converts JSON text to a given type, as it would inside this class."""
+    return _reading_library(kind).read
 
 
 def _refuse_one_way_fields(kind: type[Any]) -> None:

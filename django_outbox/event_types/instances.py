@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 
 from django_outbox.encryption.jwe import WRAPPER
 from django_outbox.event_types.adapters import UnreadablePayload, instance_reader
+from django_outbox.event_types.erased_instances import instance_with_erased
+from django_outbox.event_types.reading import ErasedMessage
 from django_outbox.event_types.registry import EventType, event_types_of
 from django_outbox.event_types.schemas import escape_step
 from django_outbox.event_types.sealed_member import SealedMember
@@ -48,7 +50,10 @@ def typed_message(message: Message, *classes: type[Instance]) -> TypedMessage[In
         for each in event_types_of(kind):
             if (each.topic, each.version) == (message.topic, message.schema_version):
                 given = {name: getattr(message, name) for name in _FIELDS}
-                return TypedMessage(**given, event=_instance(message, kind, each))
+                typed = TypedMessage(**given, event=_instance(message, kind, each))
+                if isinstance(message, ErasedMessage):
+                    vars(typed)["payload"] = message.payload  # The body has null for the markers.
+                return typed
     raise UnhandledSchemaVersion(message, classes)
 
 
@@ -59,6 +64,8 @@ def _instance(message: Message, kind: Any, event_type: EventType) -> Any:
             if isinstance(member.value, SealedMember):
                 member.value.refuse()
     try:
+        if isinstance(message, ErasedMessage):
+            return instance_with_erased(kind, message.unread().payload)
         return instance_reader(kind)(message.body)
     except UnreadablePayload as error:
         is_declared = error.field in event_type.sensitive_fields.names

@@ -2,7 +2,7 @@
 
 The payload's structure is validated before decryption, and its values are validated afterwards.
 Fields stay encrypted if the consumer asks for that, or if they were encrypted with another
-service's key that this service does not have.
+service's key that this service does not have. The fields of an erased person become ``Erased``.
 """
 
 from __future__ import annotations
@@ -10,18 +10,20 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from copy import deepcopy
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any
 
 from django_outbox.conf import outbox_settings
+from django_outbox.encryption import subject_keys
 from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring, topic_keys
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     KeyDestroyed,
     PlaintextFound,
 )
-from django_outbox.encryption.jwe import WRAPPER, wrap
+from django_outbox.encryption.jwe import WRAPPER, member_subject_key, wrap
+from django_outbox.encryption.subjects import Erased
 from django_outbox.event_types.registry import (
     EventType,
     NoUpcaster,
@@ -29,9 +31,15 @@ from django_outbox.event_types.registry import (
     latest_version,
     upcast,
 )
-from django_outbox.event_types.schemas import Violation
+from django_outbox.event_types.schemas import Violation, member_at, unescape_step
 from django_outbox.event_types.sealed_member import SealedMember
-from django_outbox.event_types.sealing import open_members, sealed_members
+from django_outbox.event_types.sealing import (
+    erased_members,
+    null_erased,
+    open_members,
+    sealed_members,
+    subject_in,
+)
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
@@ -75,6 +83,7 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     opened = received is None
     if received is not None:
         opened = _check_and_open(received, message, payload, open_sealed)
+    is_erased = open_sealed and not opened and any(erased_members(payload))
     try:
         version, payload = upcast(message.topic, message.schema_version, payload)
     except NoUpcaster:
@@ -83,6 +92,10 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
         _check(message, version, payload, opened=opened)
     elif received is None or not received.has_personal:
         return message
+    if is_erased:
+        # Converting an upcaster's result to JSON has turned the markers into empty strings.
+        _mark_erased(find_event_type(message.topic, version), payload)
+        return _erased_message(message, payload, version)
     stays_sealed = not opened and open_sealed and _other_source(message) != ""
     text = json.dumps(payload, ensure_ascii=False)
     return _with_body(message, text, version, stays_sealed=stays_sealed)
@@ -106,6 +119,8 @@ def _read_undescribed(message: Message) -> Message:
         is_open = open_members(sealed_members(payload), None, topic, event_id, other_source)
     except DecryptionFailed:
         return message  # Without a schema, nothing says that this field must be decryptable.
+    if any(erased_members(payload)):
+        return _erased_message(message, payload, message.schema_version)
     text = json.dumps(payload, ensure_ascii=False) if topic_keys(topic) else message.body
     return _with_body(message, text, message.schema_version, stays_sealed=not is_open)
 
@@ -128,6 +143,53 @@ class PartlySealedMessage(Message):
         for member in sealed_members(payload):
             member.replace(SealedMember(member.value[WRAPPER], self.topic, self.source))
         return payload
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class ErasedMessage(Message):
+    """A message about an erased person. Its personal fields are ``null`` in ``body``."""
+
+    erased: tuple[str, ...]
+    """The JSON pointers of the erased fields."""
+
+    @cached_property
+    def payload(self) -> Any:
+        """The payload, with ``Erased`` in place of each personal field."""
+        payload = read_json(self.body)
+        for pointer in self.erased:
+            parent, _, step = pointer.rpartition("/")
+            container = member_at(payload, parent)
+            key = int(step) if isinstance(container, list) else unescape_step(step)
+            container[key] = Erased(is_from_message=True)
+        return payload
+
+
+def _erased_message(message: Message, payload: Any, version: int) -> ErasedMessage:
+    __traceback_hide__ = True
+    erased = null_erased(payload)
+    given = {each.name: getattr(message, each.name) for each in fields(Message)}
+    given |= {"body": json.dumps(payload, ensure_ascii=False), "schema_version": version}
+    return ErasedMessage(**given, erased=erased)
+
+
+def _mark_erased(event_type: EventType | None, payload: Any) -> None:
+    __traceback_hide__ = True
+    if event_type is not None:
+        for member in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
+            member.replace(Erased(is_from_message=True))
+
+
+def _outlived_its_subject(received: EventType, payload: Any) -> bool:
+    """Return whether the payload is encrypted with the topic's key, but names an erased person.
+
+    An erasure cannot rewrite the copies of such an event that wait in a broker.
+    """
+    __traceback_hide__ = True
+    subject = subject_in(received, payload)
+    if subject is None or not subject_keys.is_configured():
+        return False
+    tokens = [member.value[WRAPPER] for member in sealed_members(payload)]
+    return not all(map(member_subject_key, tokens)) and subject_keys.is_erased(subject)
 
 
 def _other_source(message: Message) -> str:
@@ -155,8 +217,11 @@ def _check_and_open(received: EventType, message: Message, payload: Any, open_se
     has_keys = has_ring or message.topic in settings.topic_providers
     if not open_sealed or not (has_keys or other_source):
         return False
+    if _outlived_its_subject(received, payload):
+        _mark_erased(received, payload)
+        return False
     ring = keyring() if has_ring else None
-    members = received.sensitive_fields.members(payload, Mark.SENSITIVE)
+    members = list(received.sensitive_fields.members(payload, Mark.SENSITIVE))
     try:
         if not open_members(members, ring, message.topic, message.canonical_event_id, other_source):
             return False
@@ -164,6 +229,8 @@ def _check_and_open(received: EventType, message: Message, payload: Any, open_se
         # The error's text contains only field paths and key ids, never values.
         reason = f"{type(error).__name__}: {error}"
         raise InvalidReceivedPayload(message.topic, received.version, reason) from None
+    if any(isinstance(member.value, Erased) for member in members):
+        return False
     _refuse(message, received.version, received.clear.violations(payload))
     _refuse_forbidden(message, received, payload)
     return True

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from django.core.serializers.json import DjangoJSONEncoder
 
 from django_outbox.encryption.normalisers import unknown
+from django_outbox.encryption.subjects import TopicSubject, declaration, topic_subjects
 from django_outbox.event_types.adapters import (
     has_schema,
     plain_payload,
@@ -72,6 +73,8 @@ class EventType:
     """The JSON pointer of the field that contains the aggregate's id, or an empty string."""
     sequence: str = ""
     """The JSON pointer of the field that contains the aggregate's sequence, or an empty string."""
+    subject: TopicSubject | None = None
+    """Where the payload names the person whom its personal fields belong to, or None."""
 
     @property
     def has_personal(self) -> bool:
@@ -97,6 +100,8 @@ def event_type(
     index_normalisers: Sequence[str] = ("strip", "nfkc", "casefold"),
     aggregate_id: str = "",
     sequence: str = "",
+    subject: tuple[str, str] | None = None,
+    encrypt_with: Literal["subject", "topic"] = "subject",
 ) -> Callable[[Definition], Definition]:
     """Return a class decorator that registers the class as the payload definition of a topic.
 
@@ -117,6 +122,11 @@ def event_type(
         because the id is sent in plaintext.
     :param sequence: The field that contains the aggregate's sequence number. It cannot be a
         personal field, because the number is sent in plaintext.
+    :param subject: The person whom the personal fields belong to, as a kind and the JSON pointer of
+        the person's id, such as ``("customer", "/customer_uid")``. ``erase()`` then makes these
+        fields unreadable.
+    :param encrypt_with: The key for the personal fields of an event that names its ``subject``. Use
+        ``"topic"`` if other services must decrypt them, because a person's key is never exported.
     :returns: A decorator that returns the class unchanged.
     :raises InvalidEventType: If the schema or an argument is invalid, or if another class is
         already registered for this topic and version.
@@ -125,12 +135,17 @@ def event_type(
     def register(definition: Definition) -> Definition:
         pointers = {"index_by": index_by, "aggregate_id": aggregate_id, "sequence": sequence}
         made = _make(topic, version, definition, pointers, tuple(index_normalisers))
+        if subject is not None:
+            made = _with_subject(made, subject, encrypt_with)
         known = _registered.get((topic, version))
         if known is not None and _path(known.definition) != _path(definition):
             raise InvalidEventType(
                 topic, version, f"is already registered by {_path(known.definition)}."
             )
         _registered[topic, version] = made
+        topic_subjects.pop((topic, version), None)
+        if made.subject is not None:
+            topic_subjects[topic, version] = made.subject
         _latest[topic] = max(version, _latest.get(topic, 0))
         _event_types_of.cache_clear()
         return definition
@@ -173,6 +188,7 @@ def all_event_types() -> list[EventType]:
 def forget_event_type(topic: str, version: int) -> None:
     """Unregister an event type. This is for tests that register their own event types."""
     _registered.pop((topic, version), None)
+    topic_subjects.pop((topic, version), None)
     _event_types_of.cache_clear()
     versions = [known for other, known in _registered if other == topic]
     if versions:
@@ -221,6 +237,22 @@ def _make(
         index_normalisers=normalisers,
         **pointers,
     )
+
+
+def _with_subject(made: EventType, subject: object, encrypt_with: str) -> EventType:
+    try:
+        kind, pointer = declaration(subject, "/customer_uid")
+        if made.sensitive_fields.protect(pointer):
+            raise ValueError(
+                f"subject={pointer!r} is marked as personal, but a subject's id is stored in"
+                " plaintext and is never erased. Use an id that says nothing about the person."
+            )
+        _check_pointer(made.sensitive_fields, "subject", pointer)
+        if encrypt_with not in ("subject", "topic"):
+            raise ValueError('encrypt_with must be "subject" or "topic".')
+    except ValueError as error:
+        raise InvalidEventType(made.topic, made.version, str(error)) from None
+    return replace(made, subject=TopicSubject(kind, pointer, encrypt_with == "subject"))
 
 
 def _check_pointer(fields: SensitiveFields, name: str, pointer: str) -> None:

@@ -6,7 +6,7 @@ import sys
 from typing import Any, NoReturn
 
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
-from django_outbox.encryption.jwe import WRAPPER, member_kid, wrap
+from django_outbox.encryption.jwe import WRAPPER, member_kid, member_subject_key, wrap
 
 #: The modules of serialisers that call ``len()`` on every dictionary.
 _WRITERS = frozenset({"json.encoder", "celery.utils.saferepr"})
@@ -73,6 +73,12 @@ class SealedMember(dict[str, str]):
 
     def refuse(self, *args: object) -> NoReturn:
         """Raise ``UnknownKey``, which says how to get the missing key."""
+        if member_subject_key(self[WRAPPER]) is not None:
+            raise UnknownKey(
+                f"is the key of a person in {self.source!r}, and cannot be exported. Ask that"
+                f' service to declare {self.topic} with encrypt_with="topic".',
+                kid=self.kid,
+            )
         raise UnknownKey(
             f"belongs to {self.source!r} and is missing here. Ask that service to run"
             f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid}, and add"

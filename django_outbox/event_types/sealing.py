@@ -7,23 +7,27 @@ its message, topic and path, so it cannot be decrypted if it is copied elsewhere
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
+from functools import partial
 from typing import Any
 from uuid import UUID
 
+from django_outbox.encryption import subject_keys
 from django_outbox.encryption.conf import (
     INDEX,
     keyring,
     keyring_if_configured,
     topic_keys,
 )
+from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
     KeyDestroyed,
     KeyDisabled,
     PlaintextFound,
+    SubjectErased,
     UnknownKey,
 )
 from django_outbox.encryption.fingerprints import verify_for_writing
@@ -33,11 +37,13 @@ from django_outbox.encryption.jwe import (
     member_place,
     open_member,
     seal_member,
+    seal_member_for_subject,
     wrap,
 )
 from django_outbox.encryption.keyrings import Key, Keyring, blind_tag
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.normalisers import normalise
+from django_outbox.encryption.subjects import Erased, Subject
 from django_outbox.event_types.registry import UNSEALED_SECRETS, EventType, all_event_types
 from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
@@ -50,23 +56,40 @@ CONTENT = "content"
 _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
-def seal_members(event_type: EventType, payload: Any, message_id: UUID, using: str) -> None:
+def seal_members(
+    event_type: EventType,
+    payload: Any,
+    message_id: UUID,
+    using: str,
+    key: SubjectSecret | None = None,
+) -> None:
     """Encrypt every personal field in the payload, modifying the payload in place.
 
+    ``key`` is the key of the event's subject. It is ignored if the event type uses the topic's key.
     If the keyring cannot be used with this database, the keyring's exception is raised.
     """
     __traceback_hide__ = True
-    ring = keyring()
-    verify_for_writing(ring, using)
+    if key is not None and event_type.subject is not None and event_type.subject.has_own_key:
+        seal = partial(seal_member_for_subject, key_id=key.key_id, secret=key.secret)
+    else:
+        ring = keyring()
+        verify_for_writing(ring, using)
+        seal = partial(seal_member, keyring=ring)
     for member in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
-        token = seal_member(
+        token = seal(
             _compact_json(member.value),
-            keyring=ring,
             topic=event_type.topic,
             message_id=message_id,
             pointer=member.pointer,
         )
         member.replace(wrap(token))
+
+
+def subject_in(event_type: EventType, payload: Any) -> Subject | None:
+    """Return the person whom the payload names, or None if it has no valid id of a subject."""
+    __traceback_hide__ = True
+    declared = event_type.subject
+    return None if declared is None else declared.named(member_at(payload, declared.pointer))
 
 
 def open_members(
@@ -80,7 +103,8 @@ def open_members(
 
     The keys come from ``ring`` and from the keys that another service exported for the topic. If
     another service sent the event, pass its name as ``other_source``. A field whose key is
-    unavailable is then replaced with a ``SealedMember`` instead of causing an error.
+    unavailable is then replaced with a ``SealedMember`` instead of causing an error. A field of an
+    erased person is replaced with ``Erased``.
 
     :raises PlaintextFound: If a field is not encrypted.
     :raises DecryptionFailed: If a field is corrupt or belongs to another message, topic or path.
@@ -90,6 +114,7 @@ def open_members(
     """
     __traceback_hide__ = True
     exported = topic_keys(topic)
+    secrets = None if ring is None else subject_keys.secret_reader()
     are_open = True
     for member in members:
         sealed = member.value
@@ -107,7 +132,11 @@ def open_members(
                 message_id=message_id,
                 pointer=member.pointer,
                 topic_keys=exported,
+                subject_secrets=secrets,
             )
+        except SubjectErased:
+            member.replace(Erased(is_from_message=True))
+            continue
         except EncryptionError as error:
             # Only the id of the other service's key is known. A local key that was disabled or
             # destroyed may have the same id by coincidence.
@@ -133,6 +162,26 @@ def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
     is the JSON pointer of ``payload`` itself.
     """
     __traceback_hide__ = True
+    return _members_that(is_wrapper, payload, pointer)
+
+
+def erased_members(payload: Any) -> Iterator[Member]:
+    """Yield every field of a decrypted payload whose value is ``Erased``."""
+    __traceback_hide__ = True
+    return _members_that(lambda value: isinstance(value, Erased), payload, "")
+
+
+def null_erased(payload: Any) -> tuple[str, ...]:
+    """Replace each ``Erased`` in the payload with None, and return the fields' JSON pointers."""
+    __traceback_hide__ = True
+    members = list(erased_members(payload))
+    for member in members:
+        member.replace(None)
+    return tuple(member.pointer for member in members)
+
+
+def _members_that(matches: Callable[[Any], bool], payload: Any, pointer: str) -> Iterator[Member]:
+    __traceback_hide__ = True
     steps: Iterable[tuple[Any, Any]] = ()
     if isinstance(payload, dict):
         steps = payload.items()
@@ -140,10 +189,10 @@ def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
         steps = enumerate(payload)
     for key, value in steps:
         below = f"{pointer}/{escape_step(str(key))}"
-        if is_wrapper(value):
+        if matches(value):
             yield Member(below, payload, key)
         else:
-            yield from sealed_members(value, below)
+            yield from _members_that(matches, value, below)
 
 
 def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
@@ -155,7 +204,8 @@ def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
         if place is None or place == member.place(topic, message_id):
             return False
         ring = keyring_if_configured()
-        open_member(token, keyring=ring, topic_keys=topic_keys(place["topic"]), **place)
+        exported, secrets = topic_keys(place["topic"]), subject_keys.secret_reader()
+        open_member(token, keyring=ring, topic_keys=exported, subject_secrets=secrets, **place)
     except (UnknownKey, KeyDisabled, KeyDestroyed):
         return True  # A disabled or destroyed local key may have the same id.
     except EncryptionError:

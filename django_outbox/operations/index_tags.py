@@ -25,6 +25,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.fingerprints import verify_for_searching
 from django_outbox.encryption.jwe import WRAPPER, member_place, open_member
 from django_outbox.encryption.normalisers import casefold, nfkc, pinned
+from django_outbox.encryption.subject_keys import secret_reader
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import indexed_text, sealed_members, tag_under
 from django_outbox.models import OutboxMessage
@@ -177,5 +178,7 @@ def _stored_text(event_type: EventType, payload: Any) -> str:
         if f"{event_type.index_by}/".startswith(f"{member.pointer}/") and (
             place := member_place(token)
         ):
-            member.replace(json.loads(open_member(token, keyring=keyring_if_configured(), **place)))
+            ring, secrets = keyring_if_configured(), secret_reader()
+            clear = open_member(token, keyring=ring, subject_secrets=secrets, **place)
+            member.replace(json.loads(clear))
     return indexed_text(event_type, payload)

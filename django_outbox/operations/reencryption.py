@@ -24,19 +24,23 @@ from django.db.models.lookups import Contains
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.conf import INDEX, keyring
-from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound
+from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound, SubjectErased
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import (
     WRAPPER,
+    erased_member,
+    is_erased_member,
     is_wrapper,
     member_kid,
     member_place,
+    member_subject_key,
     open_member,
     seal_member,
     wrap,
 )
 from django_outbox.encryption.locations import databases_with, has_table, is_configured
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
+from django_outbox.encryption.subject_keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
@@ -102,6 +106,8 @@ class PayloadSource:
                     try:
                         place = member_place(token) or member.place(row.topic, row.message_id)
                         open_member(token, keyring=ring, **place)
+                    except SubjectErased:
+                        yield kid, True
                     except EncryptionError:
                         yield kid, False
                     else:
@@ -181,19 +187,30 @@ def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
         raise PlaintextFound(
             "a field that must be encrypted is stored in plaintext. Discard the message."
         )
-    ring, opened = keyring(), []
-    for member in _own_members(message):
+    ring, secrets = keyring(), secret_reader(task.using)
+    tokens, is_erased = [], False
+    for member in list(sealed_members(payload)):
+        if is_foreign(member, message.topic, message.message_id):
+            continue
+        token = member.value[WRAPPER]
         # A field that was copied from another event stays bound to that event's context.
-        place = member_place(member.value[WRAPPER]) or member.place(
-            message.topic, message.message_id
-        )
-        opened.append((member, place, open_member(member.value[WRAPPER], keyring=ring, **place)))
+        place = member_place(token) or member.place(message.topic, message.message_id)
+        try:
+            clear = open_member(token, keyring=ring, subject_secrets=secrets, **place)
+        except SubjectErased:
+            is_erased = True
+            if is_erased_member(token):
+                token = erased_member(keyring=ring, **place)
+        else:
+            if task.index:
+                member.replace(json.loads(clear))
+            if member_subject_key(token) is None:
+                token = seal_member(clear, keyring=ring, **place)
+        tokens.append((member, token))
     if task.index:
-        for member, _, clear in opened:
-            member.replace(json.loads(clear))
-        message.index_tag = _new_tag(message, task)
-    for member, place, clear in opened:
-        member.replace(wrap(seal_member(clear, keyring=ring, **place)))
+        message.index_tag = "" if is_erased else _new_tag(message, task)
+    for member, token in tokens:
+        member.replace(wrap(token))
     message.size += byte_length(json_text(message.topic, payload)) - before
 
 
@@ -297,9 +314,10 @@ def _member_kids(row: _Row) -> Iterator[str]:
 
 
 def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
-    """Yield the encrypted fields, except those forwarded from another service's events."""
+    """Yield the encrypted fields, except those that need a person's key or another service's key."""
     for member in sealed_members(row.payload):
-        if not is_foreign(member, row.topic, row.message_id):
+        is_of_subject = member_subject_key(member.value[WRAPPER]) is not None
+        if not is_of_subject and not is_foreign(member, row.topic, row.message_id):
             yield member
 
 

@@ -28,10 +28,9 @@ from django_outbox.consumers.registry import consumers_for
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.jwe import WRAPPER, open_member
 from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import event_types_of, latest_version
-from django_outbox.event_types.sealing import masked_payload, sealed_members
+from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
 from django_outbox.messages import Message
 from django_outbox.models import MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.publishers import locmem
@@ -420,15 +419,8 @@ def _is_of(message: OutboxMessage, topic: str, versions: set[int]) -> bool:
 def _opened(message: OutboxMessage) -> Any:
     """Return a copy of the payload with its encrypted fields decrypted."""
     payload = deepcopy(message.payload)
-    for member in sealed_members(payload):
-        clear = open_member(
-            member.value[WRAPPER],
-            keyring=keyring(),
-            topic=message.topic,
-            message_id=message.message_id,
-            pointer=member.pointer,
-        )
-        member.replace(json.loads(clear))
+    if members := list(sealed_members(payload)):
+        open_members(members, keyring(), message.topic, message.message_id)
     return payload
 
 

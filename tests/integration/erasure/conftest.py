@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 
+from django_outbox import Message, enqueue
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.encryption.models import SubjectKey
+from django_outbox.event_types import event_type
+from django_outbox.event_types.registry import forget_event_type, forget_upcaster
+from django_outbox.models import OutboxMessage
 from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure import clinic_installed
@@ -89,3 +95,59 @@ def subject(person):
 def destroy_key(person):
     """Empty the person's key and leave the rows alone, as a copy of them would be."""
     assert SubjectKey.objects.filter(subject=subject(person)).update(wrapped="") == 1
+
+
+OWN, SHARED, TYPED = "patient.admitted", "patient.referred", "patient.registered"
+PERSONAL = {"x-gdpr-sensitive": True}
+
+
+class Admitted:
+    schema = {
+        "type": "object",
+        "properties": {
+            "uid": {"type": "string"},
+            "name": {"type": "string", "minLength": 1, **PERSONAL},
+            "email": {"type": "string", **PERSONAL},
+            "born": {"type": "string", "pattern": r"^\d{4}-", **PERSONAL},
+        },
+    }
+
+
+@pytest.fixture
+def topics(rings):
+    """Register one topic with persons' keys, and one that other services can decrypt."""
+    options = {"subject": ("patient", "/uid"), "index_by": "/email"}
+    event_type(OWN, **options)(Admitted)
+    event_type(SHARED, encrypt_with="topic", **options)(type("Referred", (Admitted,), {}))
+    with isolated_registry():
+        yield
+    for topic in (OWN, SHARED, TYPED):
+        forget_upcaster(topic, 1)
+        for version in (1, 2):
+            forget_event_type(topic, version)
+
+
+def payload_of(person):
+    return {
+        "uid": str(person.uid),
+        "name": person.name,
+        "email": person.email,
+        "born": str(person.born),
+    }
+
+
+def admit(person, topic=OWN):
+    with transaction.atomic():
+        return enqueue(topic, payload_of(person))
+
+
+def received(row):
+    """Return the message as a broker would deliver it now."""
+    row = OutboxMessage.objects.get(pk=row.pk)
+    return Message(
+        id=row.message_id,
+        topic=row.topic,
+        body=json.dumps(row.payload),
+        headers=row.headers,
+        source="/",
+    )

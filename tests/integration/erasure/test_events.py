@@ -1,0 +1,265 @@
+"""Event types that name a subject, from ``enqueue`` to the handler."""
+
+import dataclasses
+import json
+from datetime import date
+from decimal import Decimal
+from typing import Annotated, Literal, NamedTuple
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from django.db import transaction
+from typing_extensions import TypedDict
+
+from django_outbox import Event, enqueue, enqueue_many
+from django_outbox.consumers import consumer, process_once
+from django_outbox.consumers.delivery import deliver, deliver_batch
+from django_outbox.consumers.policy import Ack, Processed
+from django_outbox.consumers.registry import consumer_named
+from django_outbox.encryption import Erased
+from django_outbox.encryption.exceptions import SubjectErased
+from django_outbox.encryption.jwe import member_subject_key
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.event_types import InvalidEventType, event_type, upcasts
+from django_outbox.event_types.reading import read_message
+from django_outbox.exceptions import InvalidPayload
+from django_outbox.models import OutboxMessage, ProcessedMessage
+from django_outbox.validation import byte_length, write_json
+from tests.integration.erasure.conftest import (
+    OWN,
+    PERSONAL,
+    SHARED,
+    TYPED,
+    Admitted,
+    admit,
+    destroy_key,
+    on_every_database,
+    patient,
+    payload_of,
+    received,
+)
+from tests.integration.erasure.models import Patient, Visit
+from tests.integration.erasure.test_fields import queries
+
+pytestmark = pytest.mark.usefixtures("clinic", "topics")
+
+ACKED_AS_ERASED = Ack(Processed.ERASED)
+
+
+@on_every_database
+def test_personal_fields_are_encrypted_with_the_key_of_the_row():
+    ada = patient()
+    row = admit(ada)
+    assert member_subject_key(row.payload["name"]["$jwe"]) == SubjectKey.objects.get().pk
+    assert read_message(received(row)).payload == payload_of(ada)
+    assert member_subject_key(admit(ada, SHARED).payload["name"]["$jwe"]) is None
+
+
+@on_every_database
+def test_enqueue_many_fetches_all_keys_at_once():
+    admit(patient())
+    people = [
+        Patient(name=f"p{n}", email="p@example.com", born=date(2000, 1, 1)) for n in range(20)
+    ]
+    with transaction.atomic():
+        rows, count = queries(lambda: enqueue_many(Event(OWN, payload_of(p)) for p in people))
+    assert count <= 5  # Three for the keys, and the INSERT. MySQL reads the new ids.
+    for person, row in zip(people, rows, strict=True):
+        stored = OutboxMessage.objects.get(pk=row.pk)
+        assert (stored.payload, stored.size) == (
+            row.payload,
+            byte_length(write_json(row.payload)) + 2,
+        )
+        assert read_message(received(row)).payload == payload_of(person)
+
+
+@pytest.mark.parametrize("topic", [OWN, SHARED])
+def test_nothing_personal_is_enqueued_for_an_erased_person(topic):
+    ada, bob = patient(), patient("Bob")
+    destroy_key(ada)
+    with transaction.atomic():
+        for write in (
+            lambda: enqueue(topic, payload_of(ada)),
+            lambda: enqueue(topic, {**payload_of(ada), "born": Erased()}),
+            lambda: enqueue_many([Event(topic, payload_of(each)) for each in (bob, ada)]),
+        ):
+            with pytest.raises(SubjectErased):
+                write()
+        enqueue(topic, {"uid": str(ada.uid)})
+        with pytest.raises(InvalidPayload):
+            enqueue(topic, {"name": "Nobody"})
+    assert OutboxMessage.objects.get().payload == {"uid": str(ada.uid)}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"subject": "/uid"},
+        {"subject": ("Patient", "/uid")},
+        {"subject": ("patient", "/email")},
+        {"subject": ("patient", "/missing")},
+        {"subject": ("patient", "/uid"), "encrypt_with": "ring"},
+    ],
+)
+def test_a_wrong_subject_is_refused_at_registration(options):
+    with pytest.raises(InvalidEventType):
+        event_type(TYPED, **options)(Admitted)
+
+
+@pytest.mark.parametrize("topic", [OWN, SHARED])
+def test_a_handler_gets_markers_for_a_copy_that_was_in_a_queue(topic):
+    ada = patient()
+    message = received(admit(ada, topic))
+    destroy_key(ada)
+    seen = []
+    assert process_once("reader", message, seen.append) is Processed.HANDLED
+    assert {name: repr(value) for name, value in seen[0].payload.items()} == {
+        "uid": repr(str(ada.uid)),
+        **dict.fromkeys(("name", "email", "born"), "<erased>"),
+    }
+    assert json.loads(seen[0].body)["name"] is None
+
+
+def test_markers_survive_an_upcaster():
+    ada = patient()
+    message = received(admit(ada))
+    properties = {"initial": {"type": "string", "minLength": 1, **PERSONAL}}
+    event_type(OWN, version=2)(type("Second", (), {"schema": {"properties": properties}}))
+    upcasts(OWN, 1)(lambda payload: {"initial": payload["name"][:1]})
+    destroy_key(ada)
+    assert isinstance(read_message(message).payload["initial"], Erased)
+
+
+def store_name(message):
+    Patient.objects.update(ward="changed")
+    Visit.objects.create(patient_id=message.payload["uid"], notes=message.payload["name"])
+
+
+def store_text(message):
+    Patient.objects.update(ward="changed")
+    Visit.objects.create(patient_id=message.payload["uid"], notes="from elsewhere")
+
+
+def store_in_plaintext(message):
+    Patient.objects.update(ward=message.payload["name"])
+
+
+@on_every_database
+@pytest.mark.parametrize("handler", [store_name, store_text, store_in_plaintext])
+def test_a_handler_that_stores_data_is_rolled_back_and_acknowledged(handler):
+    ada = patient()
+    message = received(admit(ada))
+    destroy_key(ada)
+    consumer(OWN, name="clinic.store")(handler)
+    assert deliver(consumer_named("clinic.store"), message) == ACKED_AS_ERASED
+    assert (Patient.objects.get().ward, Visit.objects.count()) == ("", 0)
+    assert deliver(consumer_named("clinic.store"), message) == Ack(Processed.DUPLICATE)
+
+
+def test_a_consumer_without_a_transaction_acknowledges_too():
+    ada = patient()
+    message = received(admit(ada))
+    destroy_key(ada)
+    consumer(OWN, name="clinic.store", mode="seen")(store_in_plaintext)
+    assert deliver(consumer_named("clinic.store"), message) == ACKED_AS_ERASED
+    assert ProcessedMessage.objects.count() == 1
+
+
+def test_the_rest_of_a_batch_is_handled():
+    people = [patient(name) for name in ("Ada", "Bob", "Cem")]
+    messages = [received(admit(each)) for each in people]
+    destroy_key(people[1])
+    consumer(OWN, name="clinic.store", batch=10)(lambda batch: [*map(store_name, batch)])
+    handled = Ack(Processed.HANDLED)
+    dispositions = deliver_batch(consumer_named("clinic.store"), messages, in_order=True)
+    assert dispositions == [handled, ACKED_AS_ERASED, handled]
+    assert sorted(each.notes for each in Visit.objects.all()) == ["Ada", "Cem"]
+
+
+# Typed consumers.
+
+OF_MSGSPEC = msgspec.Meta(extra_json_schema=PERSONAL)
+OF_PYDANTIC = pydantic.Field(json_schema_extra=PERSONAL)
+
+
+@attrs.frozen
+class AttrsKin:
+    born: Annotated[date, OF_MSGSPEC]
+    share: Decimal = attrs.field(validator=attrs.validators.instance_of(Decimal))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DataKin:
+    born: Annotated[date, OF_MSGSPEC]
+    share: Decimal
+
+    def __post_init__(self):
+        assert self.born.year > 1900
+
+
+class StructKin(msgspec.Struct, frozen=True, tag=True, rename="upper"):
+    born: Annotated[date, OF_MSGSPEC]
+    share: Decimal
+
+    def __post_init__(self):
+        assert self.born.year > 1900
+
+
+class OtherStruct(msgspec.Struct, tag=True, rename="upper"):
+    born: Annotated[date, OF_MSGSPEC]
+    share: Decimal
+
+
+class TupleKin(NamedTuple):
+    born: Annotated[date, OF_MSGSPEC]
+    share: Decimal
+
+
+class DictKin(TypedDict):
+    born: Annotated[date, OF_MSGSPEC]
+    share: Decimal
+
+
+class ModelKin(pydantic.BaseModel, frozen=True, strict=True, populate_by_name=True):
+    born: Annotated[date, OF_PYDANTIC] = pydantic.Field(alias="bornOn")
+    share: Decimal = pydantic.Field(gt=0)
+    type: Literal["kin"] = "kin"
+
+
+class OtherModel(ModelKin):
+    type: Literal["other"] = "other"
+
+
+def model(name, fields):
+    return pydantic.create_model(name, **{field: (kind, ...) for field, kind in fields})
+
+
+@pytest.mark.parametrize(
+    ("define", "declared", "kin"),
+    [
+        (dataclasses.make_dataclass, DataKin | None, DataKin),
+        (dataclasses.make_dataclass, AttrsKin, AttrsKin),
+        (msgspec.defstruct, OtherStruct | StructKin, StructKin),
+        (msgspec.defstruct, TupleKin, TupleKin),
+        (msgspec.defstruct, DictKin, DictKin),
+        (model, OtherModel | ModelKin, ModelKin),
+    ],
+)
+def test_a_typed_consumer_gets_an_instance_with_markers(define, declared, kin):
+    fields = [("uid", str), ("day", date), ("kin", list[declared]), ("by_id", dict[int, declared])]
+    kind = event_type(TYPED, subject=("patient", "/uid"))(define("Registered", fields))
+    ada, day, one = patient(), date(2026, 1, 2), kin(born=date(1960, 1, 1), share=Decimal("0.5"))
+    with transaction.atomic():
+        row = enqueue(kind(uid=str(ada.uid), day=day, kin=[one], by_id={1: one}))
+    destroy_key(ada)
+    seen = []
+    consumer(kind, name="clinic.typed")(seen.append)
+    assert process_once("clinic.typed", received(row)) is Processed.HANDLED
+    event = seen[0].event
+    assert (type(event), event.day) == (kind, day)
+    for each in (event.kin[0], event.by_id[1]):
+        born, share = (each["born"], each["share"]) if kin is DictKin else (each.born, each.share)
+        assert (isinstance(each, type(one)), type(born), share) == (True, Erased, Decimal("0.5"))
+    assert "<erased>" in repr(seen[0].payload)
