@@ -6,6 +6,7 @@ from django.contrib import admin
 from django.contrib.admin import AdminSite
 
 from django_outbox.admin.calls import ExternalCallAdmin
+from django_outbox.admin.consumer_processes import ConsumerProcessAdmin
 from django_outbox.admin.destinations import DestinationAdmin
 from django_outbox.admin.inbox import (
     AggregateCursorAdmin,
@@ -16,6 +17,7 @@ from django_outbox.admin.inbox import (
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.models import (
     AggregateCursor,
+    ConsumerProcess,
     Destination,
     ExternalCall,
     OutboxMessage,
@@ -26,6 +28,7 @@ from django_outbox.models import (
 
 __all__ = [
     "AggregateCursorAdmin",
+    "ConsumerProcessAdmin",
     "DestinationAdmin",
     "ExternalCallAdmin",
     "OutboxMessageAdmin",
@@ -46,6 +49,7 @@ def register(site: AdminSite) -> None:
     site.register(OutboxMessage, OutboxMessageAdmin)
     site.register(RelayProcess, RelayProcessAdmin)
     site.register(Destination, DestinationAdmin)
+    site.register(ConsumerProcess, ConsumerProcessAdmin)
     site.register(ProcessedMessage, ProcessedMessageAdmin)
     site.register(ExternalCall, ExternalCallAdmin)
     site.register(StoredResponse, StoredResponseAdmin)

@@ -1,42 +1,44 @@
-"""The dashboard, which shows the outbox statistics above the message list and on its own page.
+"""The dashboard: one status sentence, the flow from the outbox to the consumers, and the current problems.
 
-The dashboard's own page works without JavaScript. With JavaScript, dashboard.js refreshes the panel
-every few seconds while the page is visible. Above the message list, the script loads the panel
-separately, so that the statistics do not delay the list.
+The page works without JavaScript. With JavaScript, dashboard.js refreshes it every few seconds while it is
+visible. Above the message list, the script loads the status sentence separately, so that it does not delay
+the list.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
 from django.http import HttpRequest, HttpResponse
+from django.urls import NoReverseMatch, reverse
 from django.utils import formats
 from django.utils.cache import add_never_cache_headers
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import query_string
+from django_outbox.conf import outbox_settings
+from django_outbox.operations.advice import advice_for
 from django_outbox.operations.changes import REQUEUE
+from django_outbox.operations.diagnoses import Button, Diagnosis, Level, diagnose, headline
+from django_outbox.operations.flow import ConsumerSeen, FlowRow
 from django_outbox.operations.selection import Selection, every_message
-from django_outbox.operations.states import MessageState, blocking_the_oldest, explain
+from django_outbox.operations.states import MessageState
 from django_outbox.operations.stats import (
-    Count,
     FailureGroup,
     Minute,
+    RelaySeen,
     Stats,
-    collect_stats,
     published_by_minute,
 )
-from django_outbox.operations.troubles import Trouble, troubles
-from django_outbox.times import in_words, local, shown
+from django_outbox.operations.status import collect_status
+from django_outbox.routing import EVERY_TOPIC
+from django_outbox.times import in_words, local
 
 # Charts are rendered as SVG without scripts or style attributes. Their colours are in admin.css.
 
@@ -91,217 +93,56 @@ def _height(number: int, most: int) -> float:
     return max(number / most * _HEIGHT, 2.0)
 
 
-# Advice: a description of each problem for the operator, with a suggested fix.
-
-
-@dataclass(frozen=True, slots=True)
-class Advice:
-    """One line of advice, with a link to the messages that it is about."""
-
-    level: str
-    """``error`` if action is required, ``warning`` if it should be checked, otherwise ``success``.
-    """
-    text: str
-    path: str = ""
-    """The suffix for the list's URL: a query string, or the path of one message's page."""
-    link: str = ""
-    is_of_calls: bool = False
-    """Whether the link points to the list of external calls instead of the list of messages."""
-
-
-def advice(stats: Stats) -> list[Advice]:
-    """Return advice for each problem, errors first, or one success line if there are none."""
-    found = troubles(stats)
-    lines = [line for each, advise in _ADVICE.items() if each in found for line in advise(stats)]
-    lines.sort(key=lambda line: line.level != "error")
-    return lines or [
-        Advice(
-            "success",
-            _(
-                "Nothing is stuck: no message is late or dead, no call to another system has an"
-                " unknown outcome, and the relays are running."
-            ),
-        )
-    ]
-
-
-def _of_state(state: MessageState, level: str, text: str, link: str) -> Advice:
-    return Advice(level, text, query_string(Selection(state=state)), link)
-
-
-def _relays_missing(stats: Stats) -> Iterator[Advice]:
-    for relay in stats.relays_missing:
-        text = _(
-            "The relay %(name)s has disappeared: it was killed, or its host is down. It was"
-            " last seen at %(time)s, and no relay has started since. The messages that it"
-            " was publishing will be sent when their leases expire. Start outbox_relay"
-            " again on that host."
-        )
-        yield Advice("warning", text % {"name": relay.name, "time": shown(relay.seen_at)})
-
-
-def _no_relay(stats: Stats) -> Iterator[Advice]:
-    ready, retrying = stats.counts[MessageState.READY], stats.counts[MessageState.RETRYING]
-    waiting = Count(ready.number + retrying.number, ready.is_estimate or retrying.is_estimate)
-    if not waiting.number:
-        text = _(
-            "No relay is running. No message is due now, but new messages will not be sent."
-            " Start outbox_relay."
-        )
-        yield Advice("warning", text)
-        return
-    text = ngettext(
-        "No relay is running, and %s message is waiting. Start outbox_relay.",
-        "No relay is running, and %s messages are waiting. Start outbox_relay.",
-        waiting.number,
-    )
-    seen = max((relay.seen_at for relay in stats.relays), default=None)
-    last = _("A relay was last seen at %(time)s.") % {"time": shown(seen)} if seen else ""
-    yield Advice("error", f"{text % waiting} {last}".rstrip())
-
-
-def _brokers(stats: Stats) -> Iterator[Advice]:
-    for alias in stats.broker_down:
-        seen = [r for r in stats.relays_alive if alias in r.open_breakers]
-        reason = next((r.open_breakers[alias] for r in seen if r.open_breakers[alias]), "")
-        since = min((r.open_since[alias] for r in seen if alias in r.open_since), default=None)
-        text = _("The broker of the publisher '%(alias)s' has not accepted messages") % {
-            "alias": alias
-        }
-        if since is not None:
-            text += " " + _("since %(since)s") % {"since": shown(since)}
-        text += f": {reason}. " if reason else ". "
-        text += _(
-            "You do not need to requeue anything. The messages stay in the outbox, no"
-            " attempts are counted, and the relay resumes automatically when the broker is"
-            " available."
-        )
-        yield Advice("error", text)
-
-
-def _dead(stats: Stats) -> Iterator[Advice]:
-    dead = stats.counts[MessageState.DEAD]
-    text = ngettext(
-        "%s dead message needs attention. Fix the cause, then requeue or discard it.",
-        "%s dead messages need attention. Fix the cause, then requeue or discard them.",
-        dead.number,
-    )
-    yield _of_state(MessageState.DEAD, "error", text % dead, _("View these messages"))
-
-
-def _dead_letters(stats: Stats) -> Iterator[Advice]:
-    for queue, number in stats.dead_letters.items():
-        if number:
-            text = ngettext(
-                "A consumer of this service could not process %(number)s message, which is now"
-                " in %(queue)s.",
-                "Consumers of this service could not process %(number)s messages, which are now"
-                " in %(queue)s.",
-                number,
-            )
-            words = text % {"number": formats.number_format(number), "queue": queue}
-            path = f"dead-letters/?{urlencode({'queue': queue})}"
-            yield Advice("error", words, path, _("View these messages"))
-
-
-def _calls(stats: Stats, level: str) -> Iterator[Advice]:
-    count, oldest = stats.calls.count, stats.calls.oldest or timedelta(0)
-    text = ngettext(
-        "%(number)s call to another system has had an unknown outcome for %(time)s. It"
-        " may have taken effect.",
-        "%(number)s calls to other systems have no known outcome, the oldest for %(time)s: they may have"
-        " taken effect.",
-        count.number,
-    )
-    text += " " + _(
-        "If the call has a look_up function, replay the message and the consumer will"
-        " look up the outcome. Otherwise, check the other system and record the outcome"
-        " here."
-    )
-    words = text % {"number": count, "time": in_words(oldest)}
-    yield Advice(level, words, "", _("View these calls"), is_of_calls=True)
-
-
-def _too_old(stats: Stats) -> Iterator[Advice]:
-    time = {"time": in_words(stats.oldest_due or timedelta(0))}
-    if first := blocking_the_oldest(every_message()):
-        text = _("The oldest due message has waited for %(time)s, behind one that failed.") % time
-        yield Advice("warning", text, f"{first.pk}/change/", _("View the failed message"))
-        return
-    text = _("The oldest due message has waited for %(time)s.") % time
-    if stats.relays_alive and not stats.broker_down:
-        text += " " + _("The relays do not keep up, or none of them publishes its topic.")
-    yield _of_state(MessageState.READY, "warning", text, _("View the waiting messages"))
-
-
-def _retrying(stats: Stats) -> Iterator[Advice]:
-    retrying = stats.counts[MessageState.RETRYING]
-    text = ngettext(
-        "%s message has failed and is being tried again.",
-        "%s messages have failed and are being tried again.",
-        retrying.number,
-    )
-    yield _of_state(MessageState.RETRYING, "warning", text % retrying, _("View the errors"))
-
-
-def _blocked(stats: Stats) -> Iterator[Advice]:
-    blocked = stats.counts[MessageState.BLOCKED]
-    text = ngettext(
-        "%s message waits for an earlier one of its aggregate.",
-        "%s messages wait for an earlier one of their aggregate.",
-        blocked.number,
-    )
-    yield _of_state(MessageState.BLOCKED, "warning", text % blocked, _("View the blocked messages"))
-
-
-#: The problems that the dashboard shows. Problems of the same level appear in this order.
-_ADVICE: dict[Trouble, Callable[[Stats], Iterator[Advice]]] = {
-    Trouble.NO_RELAY: _no_relay,
-    Trouble.RELAY_MISSING: _relays_missing,
-    Trouble.BROKER_DOWN: _brokers,
-    Trouble.DEAD: _dead,
-    Trouble.DEAD_LETTERS: _dead_letters,
-    Trouble.CALLS_UNRESOLVED: partial(_calls, level="error"),
-    Trouble.CALLS_RECENTLY_UNRESOLVED: partial(_calls, level="warning"),
-    Trouble.TOO_OLD: _too_old,
-    Trouble.RETRYING: _retrying,
-    Trouble.BLOCKED: _blocked,
-}
-
 # The views.
 
 #: Seconds between two refreshes of a visible page.
 SECONDS = 5
-#: The number of failure groups that are shown above the message list.
-_BRIEFLY = 5
+#: The maximum number of processes that the dashboard lists. Each kind also has a list of its own.
+_PROCESSES = 20
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """Render the dashboard as a separate page."""
+    """Render the dashboard."""
     context = {"title": _("Outbox dashboard"), "panel_seconds": SECONDS}
-    return _respond(admin, request, "dashboard.html", context)
+    return _respond(admin, request, "dashboard.html", context | _figures(admin, request))
 
 
 def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """Render only the dashboard's panel, for dashboard.js.
+    """Render only the dashboard's content, for dashboard.js.
 
-    The ``brief`` query parameter selects a shorter panel.
+    With the query parameter ``brief``, render only the status sentence that the message list shows.
     """
-    return _respond(admin, request, "panel.html", {"is_brief": "brief" in request.GET})
+    if "brief" in request.GET:
+        level, sentence = headline(diagnose(collect_status()))
+        context = {"level": level, "sentence": sentence, "is_brief": True}
+        return _respond(admin, request, "status.html", context)
+    return _respond(admin, request, "panel.html", _figures(admin, request))
 
 
 def _respond(
     admin: MessagesAdmin, request: HttpRequest, template: str, context: dict[str, Any]
 ) -> HttpResponse:
-    """Render a dashboard template, using at most ten queries for statistics, chart and advice."""
-    stats = collect_stats().with_dead_letters()
+    response = admin.respond(request, template, context)
+    add_never_cache_headers(response)
+    return response
+
+
+def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
+    stats = collect_status()
+    diagnoses = diagnose(stats)
+    level, sentence = headline(diagnoses)
     minutes = published_by_minute(every_message(), stats.taken_at)
-    failures = [_failure(stats, group) for group in stats.failures]
-    brief = failures[:_BRIEFLY] if context.get("is_brief") else failures
-    context |= {
+    return {
         "stats": stats,
-        "relays_alive": len(stats.relays_alive),
-        "advice": advice(stats),
+        "level": level,
+        "sentence": sentence,
+        "diagnoses": diagnoses,
+        "problems": [(each, _url(admin, request, each.button)) for each in diagnoses],
+        "outbox": _outbox_row(stats),
+        "outbox_level": _worst(diagnoses, lambda each: each.code in _OF_THE_OUTBOX),
+        "relay_level": _worst(diagnoses, lambda each: each.code in _OF_THE_RELAYS),
+        "brokers": _brokers(stats),
+        "flow": [(row, _level_of(row, diagnoses)) for row in stats.flow],
         "states": [
             {
                 "state": state,
@@ -311,18 +152,68 @@ def _respond(
             for state in MessageState
             if state is not MessageState.OTHER_KIND or stats.counts[state].number
         ],
-        "oldest_due": None if stats.oldest_due is None else in_words(stats.oldest_due),
-        "latency": stats.latency
-        and {"median": in_words(stats.latency.median), "p99": in_words(stats.latency.p99)},
         "minutes": len(minutes),
         "chart": bars(minutes),
-        "failures": brief,
-        "more_failures": len(failures) - len(brief),
+        "failures": [_failure(stats, group) for group in stats.failures],
+        "relays": _recent(stats.relays),
+        "consumers": _recent(stats.consumers),
         "can_requeue": admin.may(request, REQUEUE.name),
     }
-    response = admin.respond(request, template, context)
-    add_never_cache_headers(response)
-    return response
+
+
+_OF_THE_OUTBOX = ("dead", "too_old", "retrying", "blocked")
+_OF_THE_RELAYS = ("no_relay", "relay_missing")
+
+
+def _worst(diagnoses: list[Diagnosis], applies: Callable[[Diagnosis], bool]) -> Level | None:
+    return next((each.level for each in diagnoses if applies(each)), None)
+
+
+def _level_of(row: FlowRow, diagnoses: list[Diagnosis]) -> Level | None:
+    names = {row.name, row.dead_letter_queue} - {""}
+    return _worst(
+        diagnoses, lambda each: each.subject in names and not each.code.startswith("broker_")
+    )
+
+
+def _outbox_row(stats: Stats) -> FlowRow:
+    return FlowRow(
+        kind="outbox",
+        name="",
+        backlog=stats.counts[MessageState.READY],
+        oldest=stats.oldest_due or timedelta(0),
+        retrying=stats.counts[MessageState.RETRYING],
+        dead=stats.counts[MessageState.DEAD],
+    )
+
+
+def _brokers(stats: Stats) -> dict[str, str | None]:
+    """Return the problem of each publisher's broker: an empty string if it is up, and None if nobody checked."""
+    routes = outbox_settings().routes
+    routed = dict.fromkeys(routes.publishers_of(EVERY_TOPIC)) if routes.are_relayed else {}
+    return {**routed, **stats.broker_problems}
+
+
+def _recent(processes: Sequence[RelaySeen | ConsumerSeen]) -> list[RelaySeen | ConsumerSeen]:
+    """Return the running processes, then those that were killed, then those that were stopped."""
+    return sorted(processes, key=lambda each: (not each.is_alive, each.has_stopped))[:_PROCESSES]
+
+
+def _url(admin: MessagesAdmin, request: HttpRequest, button: Button | None) -> str:
+    """Return the URL of a diagnosis's button, or "" if the user may not open it or the site lacks the page."""
+    if button is None:
+        return ""
+    app, model = button.model.split(".")
+    if not request.user.has_perm(f"{app}.view_{model}"):
+        return ""
+    try:
+        name = f"admin:{app}_{model}_{button.view}"
+        path = reverse(name, args=button.args, current_app=admin.admin_site.name)
+    except NoReverseMatch:
+        return ""
+    if button.selection is not None:
+        return path + query_string(button.selection)
+    return f"{path}?{urlencode(button.query)}" if button.query else path
 
 
 def _failure(stats: Stats, group: FailureGroup) -> dict[str, Any]:
@@ -331,6 +222,6 @@ def _failure(stats: Stats, group: FailureGroup) -> dict[str, Any]:
         "group": group,
         "state": group.state,
         "age": in_words(stats.taken_at - group.oldest),
-        "explanation": explain(group.error),
+        "explanation": advice_for(group.cause),
         "link": query_string(selection),
     }

@@ -37,12 +37,12 @@ from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.advice import advice_for
 from django_outbox.operations.index_tags import tags_to_search
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import (
     MessageState,
     blocked_by,
-    explain,
     state_of,
     waiting_behind,
     with_state,
@@ -288,7 +288,7 @@ def _message_page(
         "state": state,
         "timeline": timeline(message, entries_of(message)),
         # In other states the error is in the past, so advice about it would be misleading.
-        "explanation": explain(message.last_error) if state in _FAILED else "",
+        "explanation": advice_for(message.last_cause) if state in _FAILED else "",
         "payload": revealed_html(topic, payload, message.message_id)
         if revealed
         else masked_html(topic, payload),
@@ -361,7 +361,7 @@ class OutboxMessageAdmin(MessagesAdmin):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the list of messages, with the dashboard above it."""
+        """Show the list of messages, with the dashboard's status sentence above it."""
         context = {
             "title": _("Outbox messages"),
             "can_search_people": people_can_be_searched(),

@@ -13,7 +13,7 @@ from typing import Any
 
 from celery import Celery, current_app
 from celery.app.amqp import AMQP
-from celery.signals import worker_process_init
+from celery.signals import worker_init, worker_process_init
 from django.apps import apps
 from django.core import checks
 from kombu import Exchange, Queue
@@ -74,11 +74,23 @@ def send_through_outbox(app: Celery) -> None:
         anything.task_cls = OutboxTask
     compat.forget_cached_classes(app)
     compat.for_every_task(app, adapt)
+    send_heartbeats()
     checks.register(_check_app_is_installed, "django_outbox")
     add_route(
         Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
         PublisherConfig("django_outbox.celery.call_publisher.CallPublisher", {"APP": app}),
     )
+
+
+def send_heartbeats() -> None:
+    """Make a Celery worker that starts in this process report to the dashboard."""
+    worker_init.connect(_add_heartbeat_steps)
+
+
+def _add_heartbeat_steps(sender: Any, **kwargs: Any) -> None:
+    if apps.ready and apps.is_installed("django_outbox"):
+        sender.app.steps["worker"].add("django_outbox.celery.heartbeat:SendsHeartbeats")
+        sender.app.steps["consumer"].add("django_outbox.celery.heartbeat:ReportsConnection")
 
 
 def _caller(app: Celery) -> tuple[str, int]:

@@ -7,6 +7,7 @@ This module can be imported before Django has its settings.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -128,3 +129,14 @@ class IgnoresStoredSuccess:
     def _success_was_stored(self) -> bool:
         """Return False, so that Celery 5.7 does not acknowledge the message of a dead process."""
         return False
+
+
+def running_and_waiting() -> tuple[list[Any], int]:
+    """Return the requests that this worker is running, and the number that wait for a free process."""
+    from celery.worker import state
+
+    while True:
+        # The worker's own thread changes these sets.
+        with suppress(RuntimeError):
+            running = list(state.active_requests)
+            return running, max(len(state.reserved_requests) - len(running), 0)

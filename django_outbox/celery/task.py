@@ -28,6 +28,7 @@ from kombu import Connection, Exchange, Queue, pools
 
 from django_outbox.amqp import is_brokers
 from django_outbox.celery import compat
+from django_outbox.celery.app import send_heartbeats
 from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
 from django_outbox.celery.state import resending
 from django_outbox.conf import outbox_settings
@@ -143,7 +144,7 @@ def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
         }
 
 
-def dead_letter(task: Any, reason: str) -> bool:
+def dead_letter(task: Any, reason: str, cause: str = "") -> bool:
     """Publish a copy of the task's message, with the reason, to the dead-letter queue.
 
     Return False if there is no known dead-letter queue, because the broker is not RabbitMQ or the
@@ -159,7 +160,7 @@ def dead_letter(task: Any, reason: str) -> bool:
         no_declare=True,
     )
     request = task.request
-    notes = dead_letter_headers(reason, request.delivery_info["routing_key"])
+    notes = dead_letter_headers(reason, request.delivery_info["routing_key"], cause)
     with sending(task, {"headers": {**copied_headers(request), **notes}}) as options:
         if "mandatory" not in options:
             return False
@@ -307,8 +308,8 @@ class ConsumerMixin:
             match disposition_of(result, self._attempts, self.retry_policy):
                 case Ack(processed):
                     return processed.name.lower()
-                case GiveUp(reason):
-                    raise self._give_up(reason, error)
+                case GiveUp(reason, cause):
+                    raise self._give_up(reason, cause, error)
                 case Postpone(delay, reason, is_outage=True) if (
                     time.monotonic() + delay.total_seconds() < deadline
                 ):
@@ -348,6 +349,7 @@ class ConsumerMixin:
                 )
         cls._delays()  # An invalid schedule is reported at startup.
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
+        send_heartbeats()
         parent: Any = super()
         parent.on_bound(app)
 
@@ -461,7 +463,9 @@ class ConsumerMixin:
             failed = failure_of(error, inbox_alias(self.declared))
             if getattr(self.request, "outbox_gave_up", False):
                 reason = f"{failed.reason}, no retries are left"
-                failed = Failed(Failure.REJECTED, reason, details=failed.details)
+                failed = Failed(
+                    Failure.REJECTED, reason, details=failed.details, specific_cause=failed.cause
+                )
             if message is not None:
                 report_failure(self.declared, message, error, failed)
             return failed, error
@@ -586,7 +590,7 @@ class ConsumerMixin:
             raise self._requeue(class_name(error)) from None
         raise Retry(f"Postponed for {countdown:.1f} s", sig=signature)
 
-    def _give_up(self, reason: str, error: Exception | None) -> Exception:
+    def _give_up(self, reason: str, cause: str, error: Exception | None) -> Exception:
         """Log and dead-letter the message, and return the exception that the task should raise."""
         logger.error(
             "%s: message %r will not be retried: %s",
@@ -604,7 +608,9 @@ class ConsumerMixin:
         if details not in result:
             result += f": {details}"
         try:
-            return DeadLettered(result) if dead_letter(self, reason) else RejectMessage(result)
+            return (
+                DeadLettered(result) if dead_letter(self, reason, cause) else RejectMessage(result)
+            )
         except Exception as trouble:  # Each kombu transport raises its own errors.
             logger.warning(
                 "%s: message %r is rejected without its reason, because publishing a copy to the"

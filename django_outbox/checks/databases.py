@@ -18,9 +18,9 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.models import OutboxMessage, RelayProcess
-from django_outbox.operations.stats import Stats, collect_stats
-from django_outbox.operations.troubles import Trouble, troubles
-from django_outbox.times import in_words, with_zone
+from django_outbox.operations.diagnoses import Diagnosis, diagnose
+from django_outbox.operations.stats import collect_stats
+from django_outbox.times import in_words
 
 # Checks that the outbox's database exists, is supported and also holds the project's models. They
 # open a connection only if ``check --database`` names the alias.
@@ -271,11 +271,14 @@ def check_operation(
     try:
         if RelayProcess._meta.db_table in connections[alias].introspection.table_names():
             stats = collect_stats(database=alias, with_calls=False)
-            found = troubles(stats)
-            if Trouble.NO_RECENT_RELAY in found:
-                yield no_relay_seen(alias, stats)
-            if Trouble.TOO_OLD in found:
-                yield message_waits(alias, stats)
+            found = {each.code: each for each in diagnose(stats)}
+            # A relay that Celery beat starts is not running most of the time.
+            since = stats.taken_at - outbox_settings().alert_age
+            is_seen = any(relay.seen_at > since for relay in stats.relays)
+            if "no_relay" in found and outbox_settings().routes.are_relayed and not is_seen:
+                yield as_warning(alias, found["no_relay"], "django_outbox.W020")
+            if "too_old" in found:
+                yield as_warning(alias, found["too_old"], "django_outbox.W021")
             if connections[alias].vendor == "postgresql":
                 yield from _vacuum(alias)
     except DatabaseError as error:
@@ -295,10 +298,13 @@ SELECT c.oid::regclass::text, c.reloptions FROM pg_class c
 WHERE c.relkind = 'r' AND (
     c.oid = to_regclass(%s) OR c.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = to_regclass(%s)))
 """
-# A session prevents vacuuming only if it has a snapshot or a transaction id.
+# A session prevents vacuuming only if it has a snapshot or a transaction id. The text of its query
+# is not shown, because it may contain personal data.
 _HOLDERS = """
-SELECT pid, extract(epoch FROM now() - xact_start), coalesce(application_name, '') FROM pg_stat_activity
-WHERE datname = current_database() AND state LIKE 'idle in transaction%%' AND pid <> pg_backend_pid()
+SELECT pid, extract(epoch FROM now() - xact_start), coalesce(application_name, ''), state = 'active'
+FROM pg_stat_activity
+WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'
+    AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
     AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL) AND xact_start < now() - %s::interval
 ORDER BY xact_start
 """
@@ -319,8 +325,8 @@ def _vacuum(alias: str) -> Iterator[CheckMessage]:
             yield no_autovacuum(alias)
         # Only a superuser or a member of pg_read_all_stats can see the sessions of other users.
         cursor.execute(_HOLDERS, [f"{outbox_settings().alert_age.total_seconds()} seconds"])
-        for pid, age, application in cursor.fetchall():
-            yield vacuum_blocked(pid, timedelta(seconds=float(age)), application)
+        for pid, age, application, is_active in cursor.fetchall():
+            yield vacuum_blocked(pid, timedelta(seconds=float(age)), application, is_active)
 
 
 def _is_rarely_vacuumed(options: list[str]) -> bool:
@@ -329,23 +335,11 @@ def _is_rarely_vacuumed(options: list[str]) -> bool:
     return is_off or _NEEDED not in given
 
 
-def no_relay_seen(alias: str, stats: Stats) -> checks.Warning:
-    since = f"since {with_zone(stats.relays[0].seen_at)}" if stats.relays else "yet"
+def as_warning(alias: str, diagnosis: Diagnosis, check_id: str) -> checks.Warning:
     return checks.Warning(
-        f"No relay has been running on the database {alias!r} {since}, so messages are not "
-        "published.",
-        hint="Start manage.py outbox_relay, or schedule django_outbox.tasks.relay.",
-        id="django_outbox.W020",
-    )
-
-
-def message_waits(alias: str, stats: Stats) -> checks.Warning:
-    age, limit = stats.oldest_due or timedelta(0), outbox_settings().alert_age
-    return checks.Warning(
-        f"A message in the database {alias!r} has been due for {in_words(age)}, longer than"
-        f" OUTBOX['ALERT_AGE'] ({in_words(limit)}).",
-        hint="Run manage.py outbox_stats to see which messages are waiting, and why.",
-        id="django_outbox.W021",
+        f"In the database {alias!r}: {diagnosis.summary} {diagnosis.details}".rstrip(),
+        hint=f"{diagnosis.advice} Run manage.py outbox_stats to see what is waiting.".lstrip(),
+        id=check_id,
     )
 
 
@@ -360,8 +354,17 @@ def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
     )
 
 
-def vacuum_blocked(pid: int, age: timedelta, application: str) -> checks.Warning:
+def vacuum_blocked(pid: int, age: timedelta, application: str, is_active: bool) -> checks.Warning:
     named = f" ({application})" if application else ""
+    if is_active:
+        return checks.Warning(
+            f"The session {pid}{named} is running a query in a transaction that began "
+            f"{in_words(age)} ago. This prevents vacuuming and slows down the relay.",
+            hint=f"To see the query, run SELECT query FROM pg_stat_activity WHERE pid = {pid}. To "
+            f"cancel it, run SELECT pg_cancel_backend({pid}). Set statement_timeout, or run long "
+            "reports on a replica.",
+            id="django_outbox.W023",
+        )
     return checks.Warning(
         f"The session {pid}{named} has been idle in a transaction for {in_words(age)}. This "
         "prevents vacuuming and slows down the relay.",

@@ -78,6 +78,23 @@ def grouped(
     """
     sql, params = compat.sql_of(rows)
     statement = _GROUPED.format(rows=sql, by=", ".join(by), oldest=oldest, most=most)
+    return _groups(connection, statement, params)
+
+
+def grouped_parts(
+    connection: BaseDatabaseWrapper,
+    parts: Sequence[QuerySet[Any, Any]],
+    by: Sequence[str],
+    oldest: str,
+) -> list[Group]:
+    """Group the rows of several sliced querysets with the same columns. Return all groups, largest first."""
+    compiled = [compat.sql_of(part) for part in parts]
+    rows = " UNION ALL ".join(f"SELECT * FROM ({sql}) AS part" for sql, _ in compiled)
+    statement = _GROUPED.format(rows=rows, by=", ".join(by), oldest=oldest, most=2**31 - 1)
+    return _groups(connection, statement, [each for _, params in compiled for each in params])
+
+
+def _groups(connection: BaseDatabaseWrapper, statement: str, params: Sequence[Any]) -> list[Group]:
     with connection.cursor() as cursor:
         cursor.execute(statement, params)
         return [

@@ -25,7 +25,7 @@ from django_outbox.kafka.options import (
 )
 from django_outbox.kafka.records import CONTENT_TYPE, PREFIX
 from django_outbox.messages import JSON_CONTENT_TYPE
-from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Finding
+from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Finding, QueueMonitor
 from django_outbox.routing import Kind, Routes
 from django_outbox.transports import Worker
 
@@ -118,6 +118,12 @@ class KafkaBroker(Broker):
         readers = consumers_of(groups, consumers, where(self.alias))
         source = KafkaSource(self._options, groups[0], where(self.alias), prefetch)
         return Worker(source, readers, on_turn=on_turn)
+
+    def monitor(self) -> QueueMonitor:
+        """Return a new monitor for the configured consumer groups."""
+        from django_outbox.kafka.monitor import KafkaMonitor
+
+        return KafkaMonitor(self.queues(), self._options)
 
     def dead_letters(self) -> DeadLetterStore:
         """Return the object that lists, requeues and discards dead letters."""

@@ -76,15 +76,7 @@ class KafkaDeadLetters:
         numbers: dict[str, int | None] = dict.fromkeys(queues)
         for queue in queues:
             with self._reading(queue, _COUNT_TIMEOUT) as client:
-                if partitions := _partitions(client, queue, _COUNT_TIMEOUT):
-                    places = [TopicPartition(queue, number) for number in partitions]
-                    marks = [client.get_watermark_offsets(each, _COUNT_TIMEOUT) for each in places]
-                    size = sum(high - low for low, high in filter(None, marks))
-                    numbers[queue] = (
-                        size
-                        if size > _COUNTED
-                        else len(_scan(client, queue, partitions, _COUNT_TIMEOUT).letters)
-                    )
+                numbers[queue] = count_in_topic(client, queue, _COUNT_TIMEOUT)
         return numbers
 
     def visit(
@@ -93,7 +85,7 @@ class KafkaDeadLetters:
         """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly."""
         visit = Visit(total=0)
         with self._reading(queue, _SILENCE, visit) as client:
-            partitions = _partitions(client, queue, _SILENCE)
+            partitions = partitions_of(client, queue, _SILENCE)
             if not partitions:
                 raise DeadLettersUnavailable(
                     f"Kafka has no topic {queue!r}, or does not let this user read it. Run"
@@ -203,7 +195,18 @@ class KafkaDeadLetters:
             client.close()
 
 
-def _partitions(client: Consumer, queue: str, timeout: float) -> tuple[int, ...]:
+def count_in_topic(client: Consumer, queue: str, timeout: float) -> int | None:
+    """Return the number of dead letters in the topic, or None if the topic does not exist."""
+    partitions = partitions_of(client, queue, timeout)
+    if not partitions:
+        return None
+    places = [TopicPartition(queue, number) for number in partitions]
+    marks = [client.get_watermark_offsets(each, timeout) for each in places]
+    size = sum(high - low for low, high in filter(None, marks))
+    return len(_scan(client, queue, partitions, timeout).letters) if 0 < size <= _COUNTED else size
+
+
+def partitions_of(client: Consumer, queue: str, timeout: float) -> tuple[int, ...]:
     """Return the topic's partition numbers, or an empty tuple if the topic does not exist."""
     found = client.list_topics(queue, timeout=timeout).topics.get(queue)
     return () if found is None or found.error else tuple(found.partitions)

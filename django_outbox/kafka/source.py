@@ -80,6 +80,7 @@ class KafkaSource(Source):
     """
 
     logger = logger
+    transport = "kafka"
     timeout_advice = (
         "If a handler runs for more than {:g} s, Kafka reassigns the partitions of this process"
         " and redelivers the message. Make the handler faster, or increase"
@@ -280,7 +281,7 @@ class KafkaSource(Source):
 
     def dead_letter(self, item: Incoming, reason: str) -> None:
         """Copy the record to the dead-letter topic, and store its offset once the copy is confirmed."""
-        headers = dead_letter_headers(reason, item.queue)
+        headers = dead_letter_headers(reason, item.queue, item.cause)
         if not self._copy(item, self._queue.dead_letter_queue, headers):
             self._dead_letter_without_value(item, reason)
         self.ack(item)
@@ -288,7 +289,7 @@ class KafkaSource(Source):
     def _dead_letter_without_value(self, item: Incoming, reason: str) -> str:
         """Write a dead letter that only points to the original record, and return its reason."""
         reason = f"{reason}; too large to be copied: {item.handle}"
-        headers = dead_letter_headers(reason, item.queue)
+        headers = dead_letter_headers(reason, item.queue, item.cause)
         self._copy(item, self._queue.dead_letter_queue, headers, with_value=False)
         return reason
 

@@ -19,7 +19,7 @@ from django_outbox.consumers.dead_letters import (
     Visit,
 )
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage, OutboxError
+from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import messages_in_words
 from django_outbox.messages import Message, json_fault
 from django_outbox.operations.selection import Selection
@@ -39,23 +39,6 @@ def dead_letters() -> DeadLetterStore:
     """
     stores = {broker.alias: broker.dead_letters() for broker in configured_brokers()}
     return SeveralStores(stores) if any(stores) else stores[""]
-
-
-def count_dead_letters() -> dict[str, int | None]:
-    """Return the number of dead letters in each of this service's dead-letter queues.
-
-    A count is None if the broker does not report it. Broker and configuration errors are not
-    raised.
-    """
-    try:
-        store = dead_letters()
-    except ImproperlyConfiguredOutbox:  # the system checks report wrong settings
-        return {}
-    queues = store.queues()
-    try:
-        return store.count(queues)
-    except OutboxError:
-        return dict.fromkeys(queues)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,7 @@
-"""Determine a message's state, find the messages that block it, and explain its last error."""
+"""Determine a message's state, and find the messages that block it."""
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import cast
 
@@ -168,103 +167,3 @@ def blocking_the_oldest(messages: OutboxMessageQuerySet) -> OutboxMessage | None
         return None
     first = blocked_by(oldest, known)
     return None if first is None or state_of(first) is MessageState.IN_FLIGHT else first
-
-
-# Explanations of relay errors for operators, each with a suggested fix.
-
-# The patterns match the text that publishers and the relay write to ``last_error``. A test checks
-# that each pattern still occurs in the code that writes it.
-EXPLANATIONS: tuple[tuple[str, Promise], ...] = (
-    (
-        r"no queue is bound",
-        _(
-            "The broker could not route the message, because no queue is bound to its"
-            " topic. Bind a queue (outbox_topology creates the bindings in your settings)."
-            " Pending messages are then sent automatically. Dead messages must be requeued."
-        ),
-    ),
-    (
-        r"no pattern of OUTBOX\['ROUTES'\]",
-        _(
-            "OUTBOX['ROUTES'] has no route for this topic. Add a route and restart the"
-            " relays. Pending messages are then sent automatically. Dead messages must be"
-            " requeued."
-        ),
-    ),
-    (
-        r"\(nack\)",
-        _(
-            "The broker rejected the message, usually because a queue has reached its"
-            " length limit. Consume messages from the queue or raise the limit, then"
-            " requeue the message."
-        ),
-    ),
-    (
-        r"no confirm within",
-        _(
-            "The broker did not confirm the message in time. Check the broker's disk and"
-            " memory alarms and its load, then requeue the message."
-        ),
-    ),
-    (
-        r"NOT_FOUND|no exchange",
-        _(
-            "The exchange does not exist. Create it with manage.py outbox_topology. Pending"
-            " messages are then sent automatically. Dead messages must be requeued."
-        ),
-    ),
-    (
-        r"ACCESS_REFUSED",
-        _(
-            "The broker user is not allowed to publish to this destination. Grant the"
-            " permission. Pending messages are then sent automatically. Dead messages must"
-            " be requeued."
-        ),
-    ),
-    (
-        r"PRECONDITION_FAILED|more than frame_max|too large",
-        _("The message exceeds the broker's size limit. Raise the limit, or discard the message."),
-    ),
-    (
-        r"never settled in",
-        _(
-            "Every relay that claimed this message crashed or lost its lease before it"
-            " recorded the outcome. Check the relays' logs for crashes and out-of-memory"
-            " kills before you requeue the message."
-        ),
-    ),
-    (
-        r"no consumer of this process",
-        _(
-            "This topic is delivered to consumers inside the relay's process, but none of"
-            " them handles it. Declare a consumer or configure a broker, then requeue the"
-            " message."
-        ),
-    ),
-    (
-        r"does not answer|cannot be reached",
-        _(
-            "A service that was needed to deliver the message did not respond. Make sure"
-            " that it is reachable, then requeue the message."
-        ),
-    ),
-    (
-        r"^consumer '",
-        _(
-            "The consumer raised an exception, and the traceback is in its log. Fix the"
-            " consumer, then requeue the message. Consumers that have already processed the"
-            " message will skip it."
-        ),
-    ),
-)
-
-
-def explain(error: str) -> str:
-    """Return an explanation and a suggested fix for a ``last_error``, or "" if it is not known.
-
-    The advice applies only to messages that can be requeued, that is, dead and retrying messages.
-    """
-    for pattern, words in EXPLANATIONS:
-        if re.search(pattern, error):
-            return str(words)
-    return ""

@@ -7,10 +7,10 @@ estimate.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 from django.db import connections
 from django.db.models import BooleanField, Case, Min, QuerySet, When
@@ -28,9 +28,11 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
     RelayProcess,
 )
-from django_outbox.operations.dead_letters import count_dead_letters
-from django_outbox.operations.states import MessageState
+from django_outbox.operations.states import MessageState, blocking_the_oldest
 from django_outbox.routing import Kind
+
+if TYPE_CHECKING:
+    from django_outbox.operations.flow import ConsumerSeen, FlowRow
 
 # How many messages are in which state.
 
@@ -56,6 +58,10 @@ class Count:
     def __str__(self) -> str:
         return f"{self.counted:,}{'+' if self.is_estimate else ''}"
 
+    def as_json(self) -> dict[str, Any]:
+        """Return the count as a JSON-serialisable dictionary."""
+        return {"number": self.number, "is_estimate": self.is_estimate}
+
 
 def count_messages(
     messages: OutboxMessageQuerySet,
@@ -73,10 +79,13 @@ def count_messages(
     is_other = Case(When(kind__in=kinds, then=False), default=True, output_field=BooleanField())
     of_kind = waiting.not_leased().annotate(is_other=is_other).values("is_other")
     in_order = waiting.annotate(is_blocked=IsBlocked()).values("is_blocked")
-    oldest_due = messages.due().order_by("available_at", "id").values("available_at")
-    now, oldest, pending, blocked, other_kind, *others = database_for(messages.db).scalars(
+    oldest_due = messages.due().order_by("available_at", "id")
+    now, oldest, requeued, pending, blocked, other_kind, *others = database_for(
+        messages.db
+    ).scalars(
         [
-            ScalarQuery(oldest_due[:1], is_value=True),
+            ScalarQuery(oldest_due.values("available_at")[:1], is_value=True),
+            ScalarQuery(oldest_due.values("requeued_at")[:1], is_value=True),
             ScalarQuery(waiting.values("id")[: COUNTED + 1]),
             ScalarQuery(in_order[:COUNTED], where="is_blocked"),
             ScalarQuery(of_kind[:COUNTED], where="is_other"),
@@ -94,7 +103,18 @@ def count_messages(
     counts["other_kind"] = Count(other_kind, is_estimate=pending > COUNTED)
     connection = connections[messages.db]
     oldest_at = None if oldest is None else as_moment(oldest, connection)
+    if requeued is not None:
+        oldest_at = _due_since(oldest_due)
     return as_moment(now, connection), oldest_at, counts
+
+
+def _due_since(due: OutboxMessageQuerySet) -> datetime | None:
+    """Return when the first of these messages became due. A requeue backdates the column to keep the order."""
+    connection = connections[due.db]
+    times = due.values_list("available_at", "requeued_at")[:SAMPLE]
+    return min(
+        (max(as_moment(each, connection) for each in row if each) for row in times), default=None
+    )
 
 
 def _estimates(states: Mapping[str, _Query]) -> dict[str, Count]:
@@ -130,6 +150,8 @@ class FailureGroup:
     """The time when the oldest message of the group was enqueued."""
     is_estimate: bool = False
     """Whether only some failed messages were inspected, so that ``count`` is a lower bound."""
+    cause: str = ""
+    """The stored ``Cause``. It is empty if an older version recorded the failures."""
 
 
 def failure_groups(messages: OutboxMessageQuerySet) -> tuple[FailureGroup, ...]:
@@ -147,19 +169,22 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
         .annotate(head=Left("last_error", HEAD))
     )
     groups = database_for(messages.db).grouped(
-        rows.values("head", "topic", "created_at")[:GROUPED],
-        by=("head", "topic"),
+        rows.values("head", "topic", "last_cause", "created_at")[:GROUPED],
+        by=("head", "topic", "last_cause"),
         oldest="created_at",
         most=GROUPS,
     )
     merged: dict[tuple[str, str], FailureGroup] = {}
-    for (head, topic), count, oldest, looked_at in groups:
+    for (head, topic, cause), count, oldest, looked_at in groups:
         # Only the first line is the error. Further lines contain reasons that operators entered.
         error = head.partition("\n")[0].strip()
         since = as_moment(oldest, connection)
         if known := merged.get((error, topic)):
             count, since = count + known.count, min(since, known.oldest)
-        merged[error, topic] = FailureGroup(error, topic, state, count, since, looked_at >= GROUPED)
+            cause = known.cause or cause
+        merged[error, topic] = FailureGroup(
+            error, topic, state, count, since, looked_at >= GROUPED, cause
+        )
     yield from merged.values()
 
 
@@ -288,7 +313,7 @@ def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple
 
 #: The maximum number of relays listed, most recently seen first. Pruning deletes them after a day.
 _RELAYS = 1_000
-#: How long a relay that vanished is reported as missing.
+#: How long a process that vanished is reported as missing.
 MISSED = timedelta(hours=1)
 
 
@@ -311,6 +336,42 @@ class RelaySeen:
     """The publishers whose circuit breaker is open, each mapped to the reason."""
     open_since: Mapping[str, datetime] = field(default_factory=dict)
     """The time when each open circuit breaker opened, by the relay's clock."""
+    probes: Mapping[str, str] = field(default_factory=dict)
+    """For each publisher whose broker the relay has checked, an empty string if it answered, or the reason."""
+
+    @property
+    def state(self) -> str:
+        """Return ``running``, ``stopped`` or ``killed``."""
+        return "running" if self.is_alive else "stopped" if self.has_stopped else "killed"
+
+
+class _Process(Protocol):
+    @property
+    def started_at(self) -> datetime: ...
+    @property
+    def seen_at(self) -> datetime: ...
+    @property
+    def is_alive(self) -> bool: ...
+    @property
+    def has_stopped(self) -> bool: ...
+
+
+_P = TypeVar("_P", bound=_Process)
+
+
+def missing_processes(processes: Sequence[_P], now: datetime) -> tuple[_P, ...]:
+    """Return the processes that disappeared within the last hour and have not been replaced."""
+    started = sorted(each.started_at for each in processes)
+    missing = []
+    for each in sorted(processes, key=lambda each: each.seen_at):
+        if each.is_alive or each.has_stopped or each.seen_at < now - MISSED:
+            continue
+        successor = next((moment for moment in started if moment > each.seen_at), None)
+        if successor is None:
+            missing.append(each)
+        else:
+            started.remove(successor)
+    return tuple(missing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,18 +408,20 @@ class Stats:
     """The relays that were seen within the last day, with the most recently seen first."""
     calls: OpenCalls
     """The unresolved calls of this project's consumers."""
+    oldest_blocked_by: int | None = None
+    """The primary key of the failed message that blocks the oldest due message, if there is one."""
+
+    # Only collect_status() fills the remaining fields.
     dead_letters: Mapping[str, int | None] = field(default_factory=dict)
-    """The number of dead letters in each queue, or None for a queue if the broker reports no count.
-
-    This mapping is empty until ``with_dead_letters()`` is called.
-    """
-
-    def with_dead_letters(self) -> Stats:
-        """Return a copy of these statistics that includes the dead-letter counts from the broker.
-
-        Each unreachable broker can delay this method by two seconds.
-        """
-        return replace(self, dead_letters=count_dead_letters())
+    """The number of dead letters in each of the brokers' queues, or None if the broker reports no count."""
+    brokers: Mapping[str, str] = field(default_factory=dict)
+    """For each broker that this process asked, an empty string if it answered, or else the reason."""
+    consumers: tuple[ConsumerSeen, ...] = ()
+    """The consumer processes that were seen within the last day, with the most recently seen first."""
+    flow: tuple[FlowRow, ...] = ()
+    """The figures of each queue, consumer and other destination."""
+    extra: Mapping[str, Any] = field(default_factory=dict)
+    """Values that extensions have added, each under a key of its own."""
 
     @property
     def has_more_failures(self) -> bool:
@@ -373,17 +436,21 @@ class Stats:
     @property
     def relays_missing(self) -> tuple[RelaySeen, ...]:
         """Return the relays that disappeared within the last hour and have not been replaced."""
-        started = sorted(relay.started_at for relay in self.relays)
-        missing = []
-        for relay in sorted(self.relays, key=lambda relay: relay.seen_at):
-            if relay.is_alive or relay.has_stopped or relay.seen_at < self.taken_at - MISSED:
-                continue
-            successor = next((moment for moment in started if moment > relay.seen_at), None)
-            if successor is None:
-                missing.append(relay)
-            else:
-                started.remove(successor)
-        return tuple(missing)
+        return missing_processes(self.relays, self.taken_at)
+
+    @property
+    def broker_problems(self) -> dict[str, str]:
+        """Return the state of each broker that was checked: an empty string if it is up, or else the reason."""
+        found: dict[str, str] = {}
+        relays = self.relays_alive
+        for checks in (
+            *(r.open_breakers for r in relays),
+            *(r.probes for r in relays),
+            self.brokers,
+        ):
+            for alias, problem in checks.items():
+                found[alias] = found.get(alias) or problem
+        return found | {alias: found[alias] or "down" for alias in self.broker_down}
 
     @property
     def broker_down(self) -> tuple[str, ...]:
@@ -398,20 +465,18 @@ class Stats:
         """
         return {
             "taken_at": self.taken_at.isoformat(),
-            "counts": {
-                state: {"number": count.number, "is_estimate": count.is_estimate}
-                for state, count in self.counts.items()
-            },
-            "oldest_due_seconds": _seconds(self.oldest_due),
+            "counts": {state: count.as_json() for state, count in self.counts.items()},
+            "oldest_due_seconds": in_seconds(self.oldest_due),
             "published_per_minute": self.published_per_minute,
             "latency": self.latency
             and {
-                "median_seconds": _seconds(self.latency.median),
-                "p99_seconds": _seconds(self.latency.p99),
+                "median_seconds": in_seconds(self.latency.median),
+                "p99_seconds": in_seconds(self.latency.p99),
             },
             "failures": [
                 {
                     "error": group.error,
+                    "cause": group.cause,
                     "topic": group.topic,
                     "status": group.state.status,
                     "count": group.count,
@@ -435,14 +500,17 @@ class Stats:
             "calls_unresolved": {
                 "number": self.calls.count.number,
                 "is_estimate": self.calls.count.is_estimate,
-                "oldest_seconds": _seconds(self.calls.oldest),
+                "oldest_seconds": in_seconds(self.calls.oldest),
             },
             "dead_letters": dict(self.dead_letters),
+            "brokers": self.broker_problems,
+            "flow": [row.as_json() for row in self.flow],
+            "consumers": [each.as_json() for each in self.consumers],
         }
 
 
 def collect_stats(*, database: str | None = None, with_calls: bool = True) -> Stats:
-    """Collect and return the statistics of the outbox.
+    """Return the statistics of the outbox and its relays. ``collect_status()`` adds the consumers.
 
     :param database: The database alias. The default is the database that the outbox writes to.
     :param with_calls: Whether to count unresolved external calls, which may require queries to
@@ -452,10 +520,14 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
     messages = OutboxMessage.objects.using(alias)
     taken_at, oldest_due_at, counts = count_messages(messages)
     per_minute, latency = throughput(messages, taken_at)
+    oldest_due = None if oldest_due_at is None else max(taken_at - oldest_due_at, timedelta(0))
+    may_be_stuck = counts["blocked"].number and (counts["retrying"].number or counts["dead"].number)
+    blocking = blocking_the_oldest(messages) if may_be_stuck else None
     return Stats(
         taken_at=taken_at,
         counts=counts,
-        oldest_due=None if oldest_due_at is None else max(taken_at - oldest_due_at, timedelta(0)),
+        oldest_due=oldest_due,
+        oldest_blocked_by=None if blocking is None else blocking.pk,
         published_per_minute=per_minute,
         latency=latency,
         failures=failure_groups(messages),
@@ -500,10 +572,12 @@ def _relays(alias: str) -> tuple[RelaySeen, ...]:
                 for name, breaker in each.breakers.items()
                 if "since" in breaker
             },
+            each.probes or {},
         )
         for each in known
     )
 
 
-def _seconds(duration: timedelta | None) -> float | None:
+def in_seconds(duration: timedelta | None) -> float | None:
+    """Return the duration in seconds, or None if it is None."""
     return None if duration is None else duration.total_seconds()

@@ -76,6 +76,10 @@ class Broker(Protocol):
     def dead_letters(self) -> DeadLetterStore:
         """Return the store that holds this broker's dead letters."""
 
+    def monitor(self) -> QueueMonitor | None:
+        """Return a new monitor for the configured queues, or None if the broker cannot report their length."""
+        return None
+
     def destination(self, consumer: str, queue: str) -> AbstractContextManager[Destination]:
         """Return a destination that reaches only this consumer, or ``queue`` if it is given.
 
@@ -88,6 +92,35 @@ class Broker(Protocol):
     def connector_findings(self, routes: Routes) -> Sequence[Requirement]:
         """Ask the broker whether Debezium can publish these routes to it. Raises ``BrokerUnavailable``."""
         return ()
+
+
+@dataclass(frozen=True, slots=True)
+class QueueDepth:
+    """What a broker reports about one queue. A figure that it does not report is None."""
+
+    name: str
+    """It is empty if only the dead-letter queue is known."""
+    dead_letter_queue: str = ""
+    backlog: int | None = None
+    retrying: int | None = None
+    dead: int | None = None
+    attached: int | None = None
+    problem: str = ""
+    """Why the broker refused to report the backlog."""
+
+
+class QueueMonitor(Protocol):
+    """Reads the length of a broker's queues. It connects on first use and stays connected."""
+
+    transport: str
+    queues: list[QueueDepth]
+    """The queues that ``read()`` reports, without figures."""
+
+    def read(self) -> Sequence[QueueDepth]:
+        """Return the figures of each queue, or raise ``BrokerUnavailable``. One thread calls it at a time."""
+
+    def close(self) -> None:
+        """Disconnect."""
 
 
 @dataclass(frozen=True, slots=True)

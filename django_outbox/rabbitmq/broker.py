@@ -13,6 +13,7 @@ from django_outbox.exceptions import NoQueueOfConsumer
 from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Destination, Finding
 from django_outbox.rabbitmq.dead_letters import RabbitMQDeadLetters
 from django_outbox.rabbitmq.management import read_bindings
+from django_outbox.rabbitmq.monitor import RabbitMQMonitor
 from django_outbox.rabbitmq.publisher import QueuePublisher, read_options
 from django_outbox.rabbitmq.source import create_worker, read_consumer_options
 from django_outbox.rabbitmq.topology import (
@@ -106,6 +107,10 @@ class RabbitMQBroker(Broker):
     def dead_letters(self) -> RabbitMQDeadLetters:
         """Return the object that lists, requeues and discards dead letters."""
         return RabbitMQDeadLetters(topology(self.alias), configured_connection(self.alias))
+
+    def monitor(self) -> RabbitMQMonitor:
+        """Return a new monitor for the configured queues."""
+        return RabbitMQMonitor(topology(self.alias), configured_connection(self.alias))
 
     @contextmanager
     def destination(self, consumer: str, queue: str) -> Iterator[Destination]:

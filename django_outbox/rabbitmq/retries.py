@@ -68,9 +68,9 @@ class Republisher:
             headers[POISON] = 1
         self._republish(delivery, copy_of(delivery, "", wait.queue, headers, str(wait.time)))
 
-    def dead_letter(self, delivery: Delivery, reason: str) -> None:
+    def dead_letter(self, delivery: Delivery, reason: str, cause: str = "") -> None:
         """Move the message to the dead-letter queue, with the reason in its headers."""
-        headers = dead_letter_headers(reason, delivery.queue)
+        headers = dead_letter_headers(reason, delivery.queue, cause)
         key = self._topology.work_queue(delivery.queue).name
         exchange = self._topology.dead_letter_exchange
         self._republish(delivery, copy_of(delivery, exchange, key, headers))

@@ -102,6 +102,7 @@ class RabbitMQSource(Source):
 
     logger = logger
     settings_path = WHERE
+    transport = "rabbitmq"
     timeout_advice = (
         "RabbitMQ waits {:g} s for an ack (consumer_timeout), and then requeues the message and"
         " disconnects the consumer. Make the handler faster, or increase both consumer_timeout"
@@ -187,7 +188,7 @@ class RabbitMQSource(Source):
 
     def dead_letter(self, item: Incoming, reason: str) -> None:
         """Copy the message to the dead-letter queue, and acknowledge the original once that is confirmed."""
-        self._republisher.dead_letter(item.handle, reason)
+        self._republisher.dead_letter(item.handle, reason, item.cause)
 
     def is_lost(self, item: Incoming) -> bool:
         """Return whether the item's subscription has ended, or is about to be replaced."""

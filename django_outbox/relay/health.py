@@ -53,7 +53,14 @@ class Heartbeat:
     ``beat_in_background()``, only the relay's own thread may use this class.
     """
 
-    def __init__(self, database: Database, name: str, topics: TopicSelection) -> None:
+    def __init__(
+        self,
+        database: Database,
+        name: str,
+        topics: TopicSelection,
+        probes: BrokerProbes | None = None,
+    ) -> None:
+        self._probes = probes
         self._database = database
         self._name = name[:LEASED_BY_LENGTH]
         left_out = [f"-{pattern}" for pattern, chosen in topics.rules if not chosen]
@@ -89,6 +96,7 @@ class Heartbeat:
             "failed": totals.retried,
             "dead": totals.dead,
             "lost": totals.lost,
+            "probes": {} if self._probes is None else dict(self._probes.answers),
             "breakers": {
                 alias: {"reason": outage.reason, "since": outage.since.isoformat()}
                 for alias, outage in outages.items()
@@ -189,48 +197,62 @@ class LivenessFile(_MarkerFile):
             self.touch()
 
 
-class ReadinessFile(_MarkerFile):
-    """A file that exists while the relay can reach its database and its brokers.
+class BrokerProbes:
+    """Probes the brokers at startup and every few seconds, because an idle relay would not notice an outage.
 
-    An idle relay would not notice that a broker is down, so this class probes the brokers at
-    startup and every few seconds. The relay itself probes brokers whose circuit breaker is open.
+    The relay itself probes a broker whose circuit breaker is open.
     """
 
-    def __init__(self, path: Path, publishers: Mapping[str, Publisher]) -> None:
-        super().__init__(path)
+    def __init__(self, publishers: Mapping[str, Publisher]) -> None:
+        self.answers: dict[str, str] = {}
+        """For each publisher that has been probed, an empty string if its broker is up, or else the reason."""
         self._publishers = publishers
-        self._brokers_answer = False
-        self._probes: list[Probe] = []
+        self._probes: dict[str, Probe] = {}
         self._next_probe = 0.0
+
+    @property
+    def all_answer(self) -> bool:
+        """Return whether every broker answered its last probe."""
+        return len(self.answers) == len(self._publishers) and not any(self.answers.values())
+
+    def __call__(self, condition: Condition) -> None:
+        """Collect the answers that have arrived, and start the probes that are due."""
+        for alias, probe in list(self._probes.items()):
+            if probe.answer is not None:
+                self.answers[alias] = probe.answer
+                del self._probes[alias]
+        for alias in condition.brokers_down:
+            # A circuit breaker closes only after its broker has answered.
+            self.answers[alias] = ""
+            self._probes.pop(alias, None)
+        if monotonic() >= self._next_probe and not condition.is_stopping:
+            self._next_probe = monotonic() + PROBE_INTERVAL
+            for alias in (
+                self._publishers.keys() - self._probes.keys() - set(condition.brokers_down)
+            ):
+                self._probes[alias] = Probe(alias, self._publishers[alias])
+
+    def close(self) -> None:
+        """Wait briefly for running probes when the relay stops."""
+        for probe in self._probes.values():
+            probe.wait(_PROBE_GRACE)
+
+
+class ReadinessFile(_MarkerFile):
+    """A file that exists while the relay can reach its database and its brokers."""
+
+    def __init__(self, path: Path, probes: BrokerProbes) -> None:
+        super().__init__(path)
+        self._probes = probes
         self.remove()
 
     def __call__(self, condition: Condition) -> None:
         """Create or delete the file to match the relay's condition."""
-        if condition.brokers_down:
-            # No probe is needed now, because a circuit breaker closes only after its broker has
-            # answered.
-            self._brokers_answer, self._probes = True, []
-            self._next_probe = monotonic() + PROBE_INTERVAL
-        elif not condition.is_stopping:
-            self._probe()
-        if condition.can_publish and self._brokers_answer:
+        self._probes(condition)
+        if condition.can_publish and self._probes.all_answer:
             self.touch()
         else:
             self.remove()
-
-    def close(self) -> None:
-        """Delete the file and wait briefly for running probes when the relay stops."""
-        self.remove()
-        for probe in self._probes:
-            probe.wait(_PROBE_GRACE)
-
-    def _probe(self) -> None:
-        answers = [probe.answer for probe in self._probes]
-        if answers and None not in answers:
-            self._brokers_answer, self._probes = not any(answers), []
-        if not self._probes and monotonic() >= self._next_probe:
-            self._next_probe = monotonic() + PROBE_INTERVAL
-            self._probes = [Probe(alias, each) for alias, each in self._publishers.items()]
 
 
 class ServiceManager:

@@ -37,7 +37,7 @@ from django_outbox.publishers.registry import publisher_for as registered_publis
 from django_outbox.publishers.several import SeveralPublishers
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
-from django_outbox.relay.health import Condition, Heartbeat, Watcher
+from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, Watcher
 from django_outbox.relay.policy import (
     BatchSize,
     ClaimCursor,
@@ -89,6 +89,7 @@ class Relay:
         topics: TopicSelection = EVERY_TOPIC,
         by_priority: bool = False,
         watcher: Watcher = lambda condition: None,
+        probes: BrokerProbes | None = None,
         label: str = "",
     ) -> None:
         """Create a relay and its publishers.
@@ -123,7 +124,7 @@ class Relay:
             self.database, self.settings, self._publishers, self._limits, self._name
         )
         self._expects_deliveries = uses_deliveries(self.settings)
-        self._heartbeat = Heartbeat(self.database, self._name, topics)
+        self._heartbeat = Heartbeat(self.database, self._name, topics, probes)
         self._watcher = watcher
         self._may_find_more = True
         self._blocked_at = inf

@@ -6,18 +6,22 @@ Django imports this module in every project that renders templates, so it must w
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from django import template
 from django.utils import formats
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
 
-from django_outbox.times import as_element
+from django_outbox.times import as_element, in_words
 
 if TYPE_CHECKING:
     from django_outbox.operations.stats import Count
 
 register = template.Library()
 register.filter("outbox_time", as_element)
+register.filter("outbox_duration", in_words)
 
 
 @register.filter
@@ -30,3 +34,15 @@ def outbox_number(number: float) -> str:
 def outbox_count(count: Count) -> str:
     """Format a count, with a plus sign (``10,000+``) if counting stopped at the limit."""
     return f"{outbox_number(count.counted)}{'+' if count.is_estimate else ''}"
+
+
+@register.filter
+def outbox_figure(value: Count | timedelta | float | None) -> str:
+    """Format a count, a duration or a rate. None is shown as "unknown", never as zero."""
+    if value is None:
+        return format_html('<span class="outbox-unknown">{}</span>', _("unknown"))
+    if isinstance(value, timedelta):
+        return in_words(timedelta(seconds=round(value.total_seconds())))
+    if isinstance(value, int | float):
+        return "<1" if 0 < value < 1 else outbox_number(value)
+    return outbox_count(value)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
-from time import monotonic
+from itertools import product
+from time import monotonic, time
 from typing import Final, TypeAlias
 from uuid import UUID
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.commit import before_commit
 from django_outbox.consumers.delivery import (
     PROCESS_ENDED,
@@ -38,6 +40,7 @@ from django_outbox.consumers.policy import (
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
 from django_outbox.messages import Message
+from django_outbox.routing import overlap
 from django_outbox.signals import message_unwanted, notify
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.base import (
@@ -133,6 +136,28 @@ class Handlers:
         self._timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
         self._warned_topics: set[str] = set()
         self._slow_consumers: set[str] = set()
+        self._queue_names = {name: queue.name for name, queue in source.queues.items()}
+        self.activity = Activity(source.transport or type(source).__name__, self._subscriptions())
+        """The counts that the process's heartbeat reports."""
+
+    def _subscriptions(self) -> Iterator[tuple[str, str]]:
+        """Yield each queue with each consumer that reads it. Without queues, the queue's name is empty."""
+        for queue in self._source.queues.values():
+            yield queue.name, ""
+            for each in queue.readers(self._consumers):
+                pairs = product(queue.patterns or ["#"], each.patterns)
+                if any(overlap(*pair) for pair in pairs):
+                    yield queue.name, each.name
+        if not self._source.queues:
+            yield from (("", each.name) for each in self._consumers)
+
+    def count(self, item: Incoming, consumer: str, disposition: Disposition) -> None:
+        """Count the outcome for the heartbeat. ``consumer`` is empty if the item reached none."""
+        queue = self._queue_names.get(item.queue, "")
+        if isinstance(disposition, Ack):
+            self.activity.count(queue, consumer)
+        else:
+            self.activity.count(queue, consumer, disposition.cause, disposition.reason)
 
     def read(self, item: Incoming) -> Fetched:
         """Decode the item and find its consumers."""
@@ -204,7 +229,9 @@ class Handlers:
         """Return a disposition for each item, or with ``in_order`` up to the first that is retried."""
         dispositions: list[Disposition] = []
         for part in [batch] if consumer.batch else [[each] for each in batch]:
-            began = monotonic()
+            began, first, known = monotonic(), part[0], len(dispositions)
+            queue = self._queue_names.get(first.item.queue, "")
+            self.activity.begin(queue, consumer.name, _age(first.message))
             with self._acking_in_transaction(consumer, part):
                 if consumer.batch:
                     messages = [each.message for each in part]
@@ -214,6 +241,9 @@ class Handlers:
                     )
                 else:
                     dispositions.append(deliver(consumer, part[0].message))
+            self.activity.end()
+            for each, disposition in zip(part, dispositions[known:], strict=False):
+                self.count(each.item, consumer.name, disposition)
             self._warn_if_slow(consumer, monotonic() - began)
             if in_order and isinstance(dispositions[-1], RetryLater | Postpone):
                 break
@@ -300,6 +330,13 @@ def log_dead_letter(message_id: str, queue: str, reason: str) -> None:
             "reason": reason,
         },
     )
+
+
+def _age(message: Message) -> float | None:
+    """Return the seconds since the message was enqueued, or None if this is not its first attempt."""
+    if message.attempt > 1 or message.created_at is None:
+        return None
+    return time() - message.created_at.timestamp()
 
 
 def _without_running(

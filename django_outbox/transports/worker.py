@@ -13,6 +13,7 @@ from time import monotonic, sleep
 from typing import Final, TypeVar, assert_never
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
 from django_outbox.consumers.registry import Consumer, all_consumers
@@ -118,7 +119,10 @@ class Worker:
         self._count, self._max_messages = 0, inf if max_messages is None else max_messages
         self._waiting = Waiting(self.source)
         # With until_empty this may be a web process or a test, whose logging and connections are not ours.
-        with nullcontext() if until_empty else counting_repeats():
+        with (
+            nullcontext() if until_empty else counting_repeats(),
+            nullcontext() if until_empty else heartbeat(self._handlers.activity),
+        ):
             try:
                 for consumer in () if until_empty else self.consumers:
                     database_for(inbox_alias(consumer)).notice_lost_server()
@@ -142,7 +146,10 @@ class Worker:
                 if not self._should_continue():
                     break
                 items = self._fetch(timeout if self._until_empty else _IDLE)
-                if outages and self.source.is_connected():
+                is_connected = self.source.is_connected()
+                if is_connected != self._handlers.activity.is_connected:
+                    self._handlers.activity.set_connected(is_connected)
+                if outages and is_connected:
                     self.source.logger.warning(
                         "Receiving again.", extra={"event": "receiving_again"}
                     )
@@ -282,9 +289,12 @@ class Worker:
     def _handle_alone(self, fetched: Fetched) -> None:
         if isinstance(fetched, Undecoded):
             self._count += isinstance(fetched.disposition, GiveUp)
+            self._handlers.count(fetched.item, "", fetched.disposition)
             self._settle(fetched.item, fetched.disposition, 1)
         elif not fetched.consumers:
-            self._carry_out(fetched, self._handlers.unhandled(fetched))
+            disposition = self._handlers.unhandled(fetched)
+            self._handlers.count(fetched.item, "", disposition)
+            self._carry_out(fetched, disposition)
         else:
             for received, disposition in self._patiently(self._handlers.run_alone, fetched):
                 self._carry_out(received, disposition)
@@ -369,6 +379,7 @@ class Worker:
     def _wait_for_source(self, error: SourceUnavailable, outages: int) -> None:
         if self._stop.is_set:
             return
+        self._handlers.activity.set_connected(False, str(error).rstrip("."))
         delay = retry_delay(outages, outbox_settings().outage).total_seconds()
         self.source.logger.warning(
             "Receiving ended: %s. Connecting again in %.1f s.",

@@ -1,13 +1,17 @@
 # Alert rules for Prometheus. The metrics are described in docs/reference/monitoring.md.
-#   promtool check rules outbox-alerts.yml
+#
+# Every alert is evaluated for each job, so give each service its own job name in Prometheus.
+# Replace https://outbox-docs.example with the address at which you serve the documentation.
+#   promtool test rules outbox-alerts.test.yml
 groups:
   - name: django-outbox
     rules:
       - alert: OutboxMessagesWait
-        expr: max(django_outbox_oldest_due_seconds) > 300
+        expr: max by (job) (django_outbox_oldest_due_seconds) > 300
         for: 1m
         labels: { severity: page }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#messages-wait-too-long
           summary: A message has been due for {{ $value | humanizeDuration }}.
           description: >-
             The message is not being published. Check the dashboard in the Django admin. Possible causes are
@@ -15,29 +19,32 @@ groups:
             failing, or the relays are too slow.
 
       - alert: OutboxNoRelay
-        expr: max(django_outbox_relays_alive) < 1
+        expr: max by (job) (django_outbox_relays_alive) < 1
         for: 2m
         labels: { severity: page }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#no-relay-is-running
           summary: No relay is running.
           description: >-
             New messages are stored but not published. Start manage.py outbox_relay. No messages are lost.
 
       - alert: OutboxBrokerDown
-        expr: max by (publisher) (django_outbox_relay_breakers_open) > 0
+        expr: max by (job, publisher) (django_outbox_relay_breakers_open) > 0
         for: 2m
         labels: { severity: page }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-broker-is-down
           summary: The broker of {{ $labels.publisher }} is not accepting messages.
           description: >-
             Messages wait without using up attempts, and the relays resume automatically. Check whether the
             broker is running, whether it has a resource alarm, and whether its password has changed.
 
       - alert: OutboxCallsUnresolved
-        expr: max(django_outbox_oldest_unresolved_call_seconds) > 300
+        expr: max by (job) (django_outbox_oldest_unresolved_call_seconds) > 300
         for: 1m
         labels: { severity: page }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#the-outcome-of-a-call-is-unknown
           summary: The outcome of a call to another system has been unknown for {{ $value | humanizeDuration }}.
           description: >-
             The external request may or may not have taken effect. The Django admin lists these requests. If
@@ -45,20 +52,22 @@ groups:
             other system.
 
       - alert: OutboxRelayMissing
-        expr: max(django_outbox_relays_missing) > 0
+        expr: max by (job) (django_outbox_relays_missing) > 0
         for: 2m
         labels: { severity: ticket }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-process-has-disappeared
           summary: "{{ $value }} relays have disappeared and have not been replaced."
           description: >-
             These relays were killed, or their machine is down. The other relays keep publishing. Start
             manage.py outbox_relay again to replace them.
 
       - alert: OutboxDeadMessages
-        expr: max(django_outbox_messages{state="dead"}) > 0
+        expr: max by (job) (django_outbox_messages{state="dead"}) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#messages-are-retrying-or-dead
           summary: "{{ $value }} messages are dead."
           description: >-
             The relay has stopped retrying these messages. Read the error in the Django admin, fix the cause,
@@ -66,28 +75,31 @@ groups:
 
       - alert: OutboxDeadLetters
         # Listing dead letters briefly removes them from their queue, so use the maximum over five minutes.
-        expr: max by (queue) (max_over_time(django_outbox_dead_letters[5m])) > 0
+        expr: max by (job, queue) (max_over_time(django_outbox_dead_letters[5m])) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#dead-letters
           summary: "{{ $value }} dead letters are waiting in {{ $labels.queue }}."
           description: >-
             This service's consumers could not process these messages. Run manage.py outbox_dead_letters to
             see why, fix the cause, and then requeue or discard the messages.
 
       - alert: OutboxAttemptsFail
-        expr: sum by (topic, cause) (rate(django_outbox_retried_total[10m])) > 0.05
+        expr: sum by (job, topic, cause) (rate(django_outbox_retried_total[10m])) > 0.05
         for: 15m
         labels: { severity: ticket }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#messages-are-retrying-or-dead
           summary: Attempts to publish {{ $labels.topic }} fail ({{ $labels.cause }}).
           description: >-
             The messages are retried at growing intervals, and are marked as dead after the last attempt.
 
       - alert: OutboxLeasesLost
-        expr: sum(increase(django_outbox_leases_lost_total[30m])) > 0
+        expr: sum by (job) (increase(django_outbox_leases_lost_total[30m])) > 0
         labels: { severity: ticket }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#leases-are-lost
           summary: "{{ $value | humanize }} messages lost their lease before their outcome was recorded."
           description: >-
             These messages may be delivered twice. Consumers that use the inbox skip the duplicate. Either
@@ -95,21 +107,105 @@ groups:
 
       - alert: OutboxConsumerFails
         expr: |
-          sum by (consumer) (rate(django_outbox_consumed_total{outcome="failed"}[10m]))
-            > 0.1 * sum by (consumer) (rate(django_outbox_consumed_total[10m]))
+          sum by (job, consumer) (rate(django_outbox_consumed_total{outcome="failed"}[10m]))
+            > 0.1 * sum by (job, consumer) (rate(django_outbox_consumed_total[10m]))
         for: 15m
         labels: { severity: ticket }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-consumer-is-failing
           summary: More than a tenth of the deliveries to {{ $labels.consumer }} fail.
           description: >-
             Failed messages are redelivered, and are dead-lettered after the last attempt. The consumer's log
             shows which exception was raised.
 
+      - alert: OutboxNoConsumer
+        expr: max by (job, subject) (django_outbox_problems{code="no_consumer", level="error"}) > 0
+        for: 15s
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#no-consumer-is-running
+          summary: No process is consuming {{ $labels.subject }}, and messages are waiting.
+          description: >-
+            Start manage.py outbox_consume or the Celery worker. No messages are lost.
+
+      - alert: OutboxConsumerFailing
+        expr: max by (job, subject) (django_outbox_problems{code="consumer_failing", level="error"}) > 0
+        for: 15s
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-consumer-is-failing
+          summary: Most attempts of {{ $labels.subject }} fail.
+          description: >-
+            The dashboard shows the last error. Fix the handler, and then requeue any dead letters.
+
+      - alert: OutboxMissingKey
+        expr: max by (job, subject) (django_outbox_problems{code="missing_key"}) > 0
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-key-is-missing
+          summary: Messages cannot be decrypted, because a key is missing.
+          description: >-
+            Add the key to the consumer's keyring, or restore access to its key provider.
+
+      - alert: OutboxConsumerBehind
+        expr: max by (job, subject) (django_outbox_problems{code="consumer_behind"}) > 0
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-consumer-is-falling-behind
+          summary: The consumer {{ $labels.subject }} is falling behind.
+          description: >-
+            Check whether a handler hangs. Otherwise, make it faster or start more consumers.
+
+      - alert: OutboxConsumerLate
+        expr: max by (job, subject) (django_outbox_problems{code="consumer_behind", level="error"}) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-consumer-is-falling-behind
+          summary: Messages for {{ $labels.subject }} have waited for longer than ALERT_AGE.
+          description: >-
+            Check whether a handler hangs. Otherwise, make it faster or start more consumers.
+
+      - alert: OutboxConsumerMissing
+        expr: max by (job) (django_outbox_problems{code="consumer_missing"}) > 0
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-process-has-disappeared
+          summary: Consumer processes have disappeared and have not been replaced.
+          description: >-
+            These processes were killed, or their machine is down. Start replacements.
+
+      - alert: OutboxBrokerUnreachable
+        expr: max by (job, subject) (django_outbox_problems{code="broker_unreachable"}) > 0
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-broker-is-down
+          summary: The broker of {{ $labels.subject }} does not answer.
+          description: >-
+            The state of its queues is unknown. Check the broker, the network and the credentials.
+
+      - alert: OutboxDeadDeliveries
+        expr: max by (job, name) (django_outbox_flow_dead{transport="database", kind=~"consumer|publisher"}) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#dead-letters
+          summary: "{{ $value }} deliveries to {{ $labels.name }} are dead."
+          description: >-
+            Run manage.py outbox_dead_letters to see why, fix the cause, and then requeue or discard them.
+
       - alert: OutboxUnwatched
-        expr: max(django_outbox_database_up) < 1 or absent(django_outbox_database_up)
+        # The second line detects a job that reported within the last day and no longer does.
+        expr: |
+          max by (job) (django_outbox_database_up) < 1
+            or (max by (job) (max_over_time(django_outbox_database_up[1d])) unless max by (job) (django_outbox_database_up))
+            or absent_over_time(django_outbox_database_up[1d])
         for: 5m
         labels: { severity: page }
         annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#the-status-is-unknown
           summary: The outbox metrics are unavailable.
           description: >-
             Either no process is serving the outbox metrics, or no process can read the outbox tables.

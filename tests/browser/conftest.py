@@ -91,7 +91,7 @@ class Somebody:
         """Go there, and wait for what the page fetches by itself."""
         self.page.goto(urljoin(self.address, path))
         if self.page.locator("[data-outbox-empty]").count():
-            self.page.locator("[data-outbox-figures] .outbox-tiles").wait_for()
+            self.page.locator("[data-outbox-figures] .outbox-status strong").wait_for()
         return self.page
 
     def fits(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import yaml
+from django.utils.text import slugify
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
@@ -23,6 +24,7 @@ from tests.support.services import do_without
 DOCS = Path(__file__).parents[2] / "docs"
 KEDA = DOCS.parent / "deploy/kubernetes/keda.yaml"
 ALERTS = DOCS / "observability/outbox-alerts.yml"
+ALERT_TESTS = DOCS / "observability/outbox-alerts.test.yml"
 DASHBOARD = DOCS / "observability/outbox-dashboard.json"
 REFERENCE = (DOCS / "reference/monitoring.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(django_outbox_\w+)` \| (\w+) \|([^|]*)\|", re.M)
@@ -74,12 +76,12 @@ def test_the_reference_lists_every_metric_with_its_type_and_labels() -> None:
 def test_a_query_names_only_metrics_and_labels_that_exist(where: str, query: str) -> None:
     named = METRIC.findall(query)
     assert named
-    known: set[str] = {"le"}
+    known: set[str] = {"le", "job"}
     for name, selectors in named:
         base = re.sub(r"_(bucket|count|sum)$", "", name)
         kind, labels = IN_CODE.get(name) or IN_CODE[base]
         assert name == base or kind == "histogram"
-        assert set(re.findall(r"(\w+)\s*=", selectors)) <= labels
+        assert set(re.findall(r"(\w+)\s*=", selectors)) <= {*labels, "job"}
         known |= labels
     for grouped in re.findall(r"\b(?:by|on)\s*\(([^)]*)\)", query):
         assert {each.strip() for each in grouped.split(",")} <= known
@@ -109,21 +111,45 @@ def test_an_alert_waits_as_long_as_the_alert_age() -> None:
     assert timedelta(seconds=int(expression.split(">")[1])) == OutboxSettings().alert_age
 
 
-def test_promtool_takes_the_alerts() -> None:
+@pytest.mark.parametrize(
+    "arguments", [("check", ALERTS), ("test", ALERT_TESTS)], ids=["check", "test"]
+)
+def test_promtool_accepts_the_alerts_and_passes_their_tests(arguments: tuple[str, Path]) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         do_without("promtool is not on this machine (Debian: prometheus)")
     ran = subprocess.run(
-        [promtool, "check", "rules", str(ALERTS)], capture_output=True, text=True, check=False
+        [promtool, arguments[0], "rules", arguments[1]], capture_output=True, text=True, check=False
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-def test_every_alert_says_what_to_do() -> None:
+def test_every_alert_says_what_to_do_and_has_a_runbook_and_a_test() -> None:
+    runbook = (DOCS / "howto/stuck-messages.md").read_text("utf-8")
+    sections = {slugify(each) for each in re.findall(r"^#+ (.+)", runbook, re.M)}
     for group in yaml.safe_load(ALERTS.read_text())["groups"]:
         for rule in group["rules"]:
             assert rule["labels"]["severity"] in ("page", "ticket")
             assert len(rule["annotations"]["description"]) > 40
+            assert (
+                rule["annotations"]["runbook_url"].partition("stuck-messages.html#")[2] in sections
+            )
+            assert f'alertname="{rule["alert"]}"' in ALERT_TESTS.read_text()
+
+
+def test_alerts_and_panels_keep_services_apart() -> None:
+    for where, query in QUERIES:
+        if where.startswith("alert"):
+            groupings = re.findall(r"\b(?:max|sum)\b(?: by \(([^)]*)\))?", query)
+            assert groupings, where
+            assert all("job" in each for each in groupings), where
+        elif where.startswith("panel"):
+            assert all('job=~"$job"' in selectors for _, selectors in METRIC.findall(query)), where
+
+
+def test_every_variable_of_the_panels_is_defined() -> None:
+    defined = {each["name"] for each in json.loads(DASHBOARD.read_text())["templating"]["list"]}
+    assert set(re.findall(r"\$\{?([a-z]\w+)", DASHBOARD.read_text())) == defined
 
 
 def test_the_dashboards_panels_lie_beside_each_other() -> None:

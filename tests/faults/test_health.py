@@ -13,7 +13,7 @@ from django.db import connections, transaction
 from django_outbox import enqueue
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.registry import publisher_for
-from django_outbox.relay.health import Condition, ReadinessFile
+from django_outbox.relay.health import BrokerProbes, Condition, ReadinessFile
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from tests.support.messages import received
@@ -99,7 +99,7 @@ def test_a_relay_process_tells_systemd_probes_and_prometheus_how_it_is(
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_a_relay_without_its_database_is_alive_and_not_ready(database, settings, tmp_path):
     conditions: list[Condition] = []
-    ready = ReadinessFile(tmp_path / "ready", {"default": publisher_for("default")})
+    ready = ReadinessFile(tmp_path / "ready", BrokerProbes({"default": publisher_for("default")}))
 
     def watch(condition: Condition) -> None:
         conditions.append(condition)
@@ -129,7 +129,9 @@ def test_an_idle_relay_notices_that_its_broker_is_gone(
     exchange = rabbitmq.exchange()
     with rabbitmq.proxy() as proxy:
         settings.OUTBOX = rabbitmq_outbox(rabbitmq.through(proxy), exchange)
-        ready = ReadinessFile(tmp_path / "ready", {"default": publisher_for("default")})
+        ready = ReadinessFile(
+            tmp_path / "ready", BrokerProbes({"default": publisher_for("default")})
+        )
         stop = Stop()
         relay = Worker(Relay(watcher=ready).run, stop)
         wait_until((tmp_path / "ready").exists, "it is ready")

@@ -8,7 +8,7 @@ from datetime import timedelta
 from health_check.base import HealthCheck
 from health_check.exceptions import ServiceUnavailable
 
-from django_outbox.contrib.health.views import stats_and_troubles
+from django_outbox.contrib.health.views import public_text, stats_and_problems
 
 
 @dataclasses.dataclass
@@ -28,14 +28,16 @@ class Outbox(HealthCheck):  # type: ignore[misc] # it has no types
     """The number of dead messages that is allowed. If it is None, there is no limit."""
     require_relay: bool = True
     """Whether the check fails if no relay is running or a relay has disappeared."""
+    whole_flow: bool = False
+    """Whether problems of queues and consumers, and brokers that are unreachable while idle, fail the check."""
 
     def run(self) -> None:
         """Run the check.
 
         :raises ServiceUnavailable: If there are problems. Its message lists all of them.
         """
-        _, found = stats_and_troubles(
-            self.database, self.max_age, self.max_dead, self.require_relay
+        _, found = stats_and_problems(
+            self.database, self.max_age, self.max_dead, self.require_relay, self.whole_flow
         )
         if found:
-            raise ServiceUnavailable(" ".join(text for _code, text in found))
+            raise ServiceUnavailable(" ".join(map(public_text, found)))

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
 
 from django.db import Error as DatabaseError
 from django.http import HttpRequest, HttpResponse, JsonResponse
@@ -14,63 +13,52 @@ from django.views import View
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions, temporary_connection
-from django_outbox.logs import messages_in_words
+from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
 from django_outbox.operations.stats import Stats, collect_stats
-from django_outbox.operations.troubles import Trouble, troubles
+from django_outbox.operations.status import collect_status
+
+#: The codes that fail the check by default, in the order in which the response lists them.
+_BASIC: Final = ("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead")
+#: Warnings that are a normal part of retrying, and never fail the check.
+_HARMLESS: Final = ("retrying", "blocked")
 
 
-def stats_and_troubles(
+def stats_and_problems(
     database: str | None,
     max_age: timedelta | None,
     max_dead: int | None,
     require_relay: bool,
-) -> tuple[Stats | None, list[tuple[str, str]]]:
-    """Return the outbox statistics and a list with the code and description of each problem.
-
-    The statistics are None if the database cannot be read.
-    """
+    whole_flow: bool,
+    *,
+    with_all_stats: bool = False,
+) -> tuple[Stats | None, list[Diagnosis]]:
+    """Return the statistics, or None if the database cannot be read, and the problems that fail the check."""
     alias = database or outbox_alias()
+    collect = collect_status if whole_flow or with_all_stats else collect_stats
     try:
         with temporary_connection(alias):
-            stats = collect_stats(database=alias)
+            stats = collect(database=alias)
     except DatabaseError as error:
         kind = type(error.__cause__ or error).__name__
         text = f"The outbox in the database {alias!r} cannot be read ({kind})."
-        return None, [("database", text)]
-    if max_age is None:
-        max_age = outbox_settings().alert_age
-    found = troubles(stats, max_age=max_age, max_dead=max_dead)
+        return None, [Diagnosis("database", Level.ERROR, alias, text)]
+    ignored = set(_HARMLESS)
     if not (require_relay and outbox_settings().routes.are_relayed):
-        found -= {Trouble.NO_RELAY, Trouble.RELAY_MISSING}
-    return stats, [(code, text) for code, text in _texts(stats, max_age) if code in found]
+        ignored |= {"no_relay", "relay_missing"}
+    found = [
+        each
+        for each in diagnose(stats, max_age=max_age, max_dead=max_dead)
+        if each.code not in ignored
+        and each.level is not Level.INFO
+        and (each.code, each.level) != ("calls_unresolved", Level.WARNING)
+    ]
+    basic = [each for code in _BASIC for each in found if each.code == code]
+    return stats, basic + [each for each in found if whole_flow and each.code not in _BASIC]
 
 
-def _texts(stats: Stats, max_age: timedelta) -> Iterator[tuple[Trouble, str]]:
-    """Yield the code and description of each problem that can fail a health check.
-
-    The descriptions never name a message or a host.
-    """
-    due, limit = (stats.oldest_due or timedelta(0)).total_seconds(), max_age.total_seconds()
-    yield (
-        Trouble.TOO_OLD,
-        f"A message has been due for {due:.0f} s, and the limit is {limit:.0f} s.",
-    )
-    yield Trouble.NO_RELAY, "No relay is running. Start manage.py outbox_relay."
-    text = (
-        f"Relays that disappeared without shutting down: {len(stats.relays_missing)}. Other"
-        " relays are still running. Start manage.py outbox_relay to replace the missing"
-        " ones."
-    )
-    yield Trouble.RELAY_MISSING, text
-    for alias in stats.broker_down:
-        yield Trouble.BROKER_DOWN, f"The broker of {alias!r} is not accepting messages."
-    text = (
-        f"External requests with an unknown outcome: {stats.calls.count}. Check whether they"
-        " took effect, and record the answer with manage.py outbox_calls."
-    )
-    yield Trouble.CALLS_UNRESOLVED, text
-    dead = messages_in_words(stats.counts["dead"].number)
-    yield Trouble.DEAD, f"Dead: {dead}. Fix the cause, then run outbox_requeue or outbox_discard."
+def public_text(diagnosis: Diagnosis) -> str:
+    """Return the description of a problem, which names no message, host or error."""
+    return f"{diagnosis.summary} {diagnosis.advice}".rstrip()
 
 
 class HealthView(View):
@@ -91,6 +79,8 @@ class HealthView(View):
     """The number of dead messages that is allowed. If it is None, there is no limit."""
     require_relay: bool = True
     """Whether the check fails if no relay is running or a relay has disappeared."""
+    whole_flow: bool = False
+    """Whether problems of queues and consumers, and brokers that are unreachable while idle, fail the check."""
     show_stats: bool = False
     """Whether the response includes the statistics. The view does not authenticate requests."""
 
@@ -103,13 +93,18 @@ class HealthView(View):
 
     def get(self, request: HttpRequest) -> HttpResponse:
         """Return the current health of the outbox as a JSON response."""
-        stats, found = stats_and_troubles(
-            self.database, self.max_age, self.max_dead, self.require_relay
+        stats, found = stats_and_problems(
+            self.database,
+            self.max_age,
+            self.max_dead,
+            self.require_relay,
+            self.whole_flow,
+            with_all_stats=self.show_stats,
         )
         answer: dict[str, Any] = {
             "status": "failing" if found else "ok",
-            "troubles": [{"code": code, "text": text} for code, text in found],
+            "troubles": [{"code": each.code, "text": public_text(each)} for each in found],
         }
         if self.show_stats:
-            answer["stats"] = stats and stats.with_dead_letters().as_json()
+            answer["stats"] = stats and stats.as_json()
         return JsonResponse(answer, status=503 if found else 200)

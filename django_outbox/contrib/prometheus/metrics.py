@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import groupby
 from time import monotonic, perf_counter
 from typing import Any, Final
@@ -27,6 +27,7 @@ from prometheus_client.registry import Collector
 from django_outbox import signals
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
+from django_outbox.contrib.prometheus.gauges import described, gauges
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.event_types.registry import latest_version
@@ -39,7 +40,8 @@ from django_outbox.observers import (
     add_observer,
     remove_observer,
 )
-from django_outbox.operations.stats import Stats, collect_stats
+from django_outbox.operations import extensions
+from django_outbox.operations.status import collect_status
 
 logger = logging.getLogger("django_outbox.contrib.prometheus.metrics")
 
@@ -235,70 +237,19 @@ def _observe_delay(histogram: Any, message: Message, now: datetime) -> None:
 _STALE: Final = 60.0
 
 
-def _families(stats: Stats | None) -> Iterator[Metric]:
-    """Yield the metrics that are read from the database. If ``stats`` is None, they have no values."""
-
-    def gauge(name: str, text: str, read: Callable[[Stats], float]) -> Metric:
-        value = None if stats is None else read(stats)
-        return GaugeMetricFamily(f"django_outbox_{name}", text, value=value)
-
-    messages = GaugeMetricFamily(
-        "django_outbox_messages",
-        "Messages in the table by state; large numbers are estimates.",
-        labels=["state"],
+def _family(gauge: extensions.Gauge, *, with_values: bool = True) -> Metric:
+    family = GaugeMetricFamily(
+        f"django_outbox_{gauge.name}", gauge.description, labels=gauge.labels
     )
-    breakers = GaugeMetricFamily(
-        "django_outbox_relay_breakers_open",
-        "Running relays that report the publisher's broker as down.",
-        labels=["publisher"],
-    )
-    dead_letters = GaugeMetricFamily(
-        "django_outbox_dead_letters",
-        "Messages that this service's consumers dead-lettered, by queue.",
-        labels=["queue"],
-    )
-    alive = stats.relays_alive if stats else ()
-    if stats is not None:
-        for state, count in stats.counts.items():
-            messages.add_metric([state], count.number)
-        for alias in outbox_settings().publishers:
-            breakers.add_metric([alias], sum(alias in relay.open_breakers for relay in alive))
-        for queue, number in stats.dead_letters.items():
-            if number is not None:
-                dead_letters.add_metric([queue], number)
-    yield messages
-    yield breakers
-    yield dead_letters
-    yield gauge(
-        "oldest_due_seconds",
-        "How long the oldest due message has been due, or 0 if none is due.",
-        lambda stats: _seconds(stats.oldest_due),
-    )
-    yield gauge("relays_alive", "Relays seen within the last minute.", lambda stats: len(alive))
-    yield gauge(
-        "relays_missing",
-        "Relays that disappeared within the last hour and have not been replaced.",
-        lambda stats: len(stats.relays_missing),
-    )
-    yield gauge(
-        "calls_unresolved",
-        "External requests whose outcome is unknown.",
-        lambda stats: stats.calls.count.number,
-    )
-    yield gauge(
-        "oldest_unresolved_call_seconds",
-        "Age of the oldest external request with an unknown outcome, or 0.",
-        lambda stats: _seconds(stats.calls.oldest),
-    )
+    for labels, value in gauge.values.items() if with_values else ():
+        if value is not None:
+            family.add_metric(labels, value)
+    return family
 
 
 def _database_up(value: float | None) -> Metric:
     text = "1 if the outbox tables could be read, otherwise 0."
     return GaugeMetricFamily("django_outbox_database_up", text, value=value)
-
-
-def _seconds(duration: timedelta | None) -> float:
-    return duration.total_seconds() if duration else 0.0
 
 
 class OutboxCollector(Collector):
@@ -314,20 +265,20 @@ class OutboxCollector(Collector):
         self._database = database
         self._max_age = max_age
         self._lock = threading.Lock()
-        self._last: Stats | None = None
+        self._last: list[Metric] | None = None
         self._read_at = float("-inf")
         self._has_failed = False
 
     def describe(self) -> list[Metric]:
         """Return the metrics without values. A registry calls this when it registers the collector."""
-        return [_database_up(None), *_families(None)]
+        return [_database_up(None), *(_family(each, with_values=False) for each in described())]
 
     def collect(self) -> list[Metric]:
         """Return the metrics, with values that are at most ``max_age`` seconds old."""
-        stats = self._stats()
-        return [_database_up(0)] if stats is None else [_database_up(1), *_families(stats)]
+        families = self._families()
+        return [_database_up(0)] if families is None else [_database_up(1), *families]
 
-    def _stats(self) -> Stats | None:
+    def _families(self) -> list[Metric] | None:
         if not self._lock.acquire(blocking=False):
             # Another scrape is already waiting for the database, so do not start a second query.
             return self._last if monotonic() - self._read_at < _STALE else None
@@ -339,12 +290,12 @@ class OutboxCollector(Collector):
         finally:
             self._lock.release()
 
-    def _read(self) -> Stats | None:
+    def _read(self) -> list[Metric] | None:
         try:
             alias = self._database or outbox_alias()
             with temporary_connection(alias):
-                stats = collect_stats(database=alias)
-            stats = stats.with_dead_letters()
+                stats = collect_status(database=alias)
+            families = [_family(each) for each in gauges(stats)]
         except Exception as error:  # No error may break the /metrics endpoint.
             if not self._has_failed:
                 logger.warning(
@@ -355,7 +306,7 @@ class OutboxCollector(Collector):
             self._has_failed = True
             return None
         self._has_failed = False
-        return stats
+        return families
 
 
 # Turning the metrics on and off for a registry.

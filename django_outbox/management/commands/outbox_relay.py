@@ -25,7 +25,13 @@ from django_outbox.management.process import (
 )
 from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.rabbitmq import quiet_pika
-from django_outbox.relay.health import LivenessFile, ReadinessFile, ServiceManager, Watcher
+from django_outbox.relay.health import (
+    BrokerProbes,
+    LivenessFile,
+    ReadinessFile,
+    ServiceManager,
+    Watcher,
+)
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals
 from django_outbox.routing import (
@@ -105,7 +111,8 @@ class Command(ProcessCommand):
                 quiet_pika(),
                 metrics_port(options),
                 stop_on_signals() as stop,
-                _watchers(options, settings) as watchers,
+                closing(_probes(options, settings)) as probes,
+                _watchers(options, settings, probes) as watchers,
             ):
                 relay = Relay(
                     database_for(options["database"] or outbox_alias()),
@@ -113,6 +120,7 @@ class Command(ProcessCommand):
                     topics=_topics(options),
                     by_priority=runs_tasks,
                     watcher=lambda condition: [watch(condition) for watch in watchers],
+                    probes=probes,
                 )
                 if options["once"]:
                     self._drain(relay, stop)
@@ -134,16 +142,23 @@ class Command(ProcessCommand):
             )
 
 
+def _probes(options: Mapping[str, Any], settings: OutboxSettings) -> BrokerProbes:
+    """Return the probes for the brokers of the relay's topics."""
+    routed = settings.routes.publishers_of(_topics(options))
+    return BrokerProbes({alias: publisher_for(alias) for alias in routed})
+
+
 @contextmanager
-def _watchers(options: Mapping[str, Any], settings: OutboxSettings) -> Iterator[list[Watcher]]:
+def _watchers(
+    options: Mapping[str, Any], settings: OutboxSettings, probes: BrokerProbes
+) -> Iterator[list[Watcher]]:
     """Yield the configured health reporters: the liveness file, the readiness file and systemd."""
-    watchers: list[Watcher] = []
+    watchers: list[Watcher] = [] if options["once"] else [probes]
     with ExitStack() as files:
         if path := options["liveness_file"]:
             watchers.append(files.enter_context(closing(LivenessFile(path))))
         if path := options["readiness_file"]:
-            publishers = {alias: publisher_for(alias) for alias in settings.routes.publishers}
-            watchers.append(files.enter_context(closing(ReadinessFile(path, publishers))))
+            watchers.append(files.enter_context(closing(ReadinessFile(path, probes))))
         longest_turn = max(settings.lease, settings.breaker_cap)
         if manager := ServiceManager.from_environment(os.environ, longest_turn):
             watchers.append(manager)

@@ -16,9 +16,12 @@ from django.db import connections
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
-from django_outbox.operations.states import MessageState, explain
-from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats, collect_stats
-from django_outbox.operations.troubles import Trouble, troubles
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.diagnoses import Level, diagnose, headline
+from django_outbox.operations.flow import FlowRow
+from django_outbox.operations.states import MessageState
+from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats
+from django_outbox.operations.status import collect_status
 from django_outbox.text import printable
 from django_outbox.times import duration, in_words, with_zone
 
@@ -28,13 +31,13 @@ _CLEAR: Final = Verbatim("\x1b[H\x1b[2J")
 
 
 class Command(OutboxCommand):
-    """Shows message counts, waiting times, throughput, failures and relays.
+    """Shows message counts, waiting times, throughput, failures, relays, consumers and problems.
 
     The queries read only a limited number of rows, even if the table is large.
     """
 
     help = (
-        "Shows message counts, waiting times, failures and relays. Use --max-age to run it"
+        "Shows message counts, waiting times, failures, relays, consumers and problems. Use --max-age to run it"
         " as a health check."
     )
 
@@ -78,9 +81,10 @@ class Command(OutboxCommand):
 
     def _show(self, alias: str | None, options: dict[str, Any]) -> Stats:
         with serving(alias or outbox_alias()):
-            stats = collect_stats(database=alias).with_dead_letters()
+            stats = collect_status(database=alias)
         if options["json"]:
-            self.stdout.write(json.dumps(stats.as_json()))
+            problems = [each.as_json() for each in diagnose(stats)]
+            self.stdout.write(json.dumps(stats.as_json() | {"problems": problems}))
         else:
             if options["watch"] is not None and self.stdout.isatty():
                 self.stdout.write(_CLEAR, ending="")
@@ -90,15 +94,9 @@ class Command(OutboxCommand):
 
 
 def _fail_if_too_old(stats: Stats, max_age: timedelta) -> None:
-    found = troubles(stats, max_age=max_age)
-    if Trouble.TOO_OLD in found:
-        what, age = "A message has been due", stats.oldest_due
-    elif Trouble.CALLS_UNRESOLVED in found:
-        what, age = "The outcome of a call to another system has been unknown", stats.calls.oldest
-    else:
-        return
-    text = f"{what} for {in_words(age or timedelta(0))}, longer than {in_words(max_age)}."
-    raise CommandError(text, returncode=TOO_OLD)
+    for each in diagnose(stats, max_age=max_age):
+        if each.code in ("too_old", "calls_unresolved") and each.level is Level.ERROR:
+            raise CommandError(each.summary, returncode=TOO_OLD)
 
 
 # The stats as plain text of at most 80 columns.
@@ -108,7 +106,14 @@ _WIDTH: Final = 80
 
 def stats_text(stats: Stats) -> str:
     """Return the statistics as text for a terminal."""
-    return lines([*_head(stats), "", *_counts(stats), *_failures(stats), *_relays(stats)])
+    parts = (_head, _problems, _counts, _failures, _relays, _flow, _consumers)
+    return lines([line for part in parts for line in part(stats)])
+
+
+def _wrapped(text: str, indent: int) -> list[str]:
+    return textwrap.wrap(
+        printable(text), _WIDTH, initial_indent=" " * indent, subsequent_indent=" " * indent
+    )
 
 
 def _head(stats: Stats) -> Iterator[str]:
@@ -120,22 +125,20 @@ def _head(stats: Stats) -> Iterator[str]:
     if stats.latency is not None:
         median, p99 = in_words(stats.latency.median), in_words(stats.latency.p99)
         yield f"  latency       {median} median, {p99} p99"
-    if stats.broker_down:
-        yield (
-            f"  broker down   {', '.join(stats.broker_down)}: its messages wait, no attempt is counted"
-        )
-    if stats.calls.oldest is not None:
-        yield f"  calls         {stats.calls.count} to other systems without a known outcome,"
-        yield f"                the oldest for {in_words(stats.calls.oldest)}: see outbox_calls"
-    for queue, number in stats.dead_letters.items():
-        if number is None:
-            line = f"  dead letters  unknown: the broker gave no count for {queue}"
-            yield line[:_WIDTH]
-        elif number:
-            yield f"  dead letters  {number:,} in {queue}: see outbox_dead_letters"[:_WIDTH]
+
+
+def _problems(stats: Stats) -> Iterator[str]:
+    found = diagnose(stats)
+    yield ""
+    yield "Problems" if found else headline(found)[1]
+    for each in found:
+        first, *rest = _wrapped(f"{each.summary} [{each.code}]", 11)
+        yield f"  {each.level:<9}{first.lstrip()}"
+        yield from (*rest, *_wrapped(each.details, 11), *_wrapped(each.advice, 11))
 
 
 def _counts(stats: Stats) -> Iterator[str]:
+    yield ""
     for state in MessageState:
         yield f"{stats.counts[state]!s:>14}  {state.label:<10}  {state.meaning}"
 
@@ -147,7 +150,7 @@ def _failures(stats: Stats) -> Iterator[str]:
     explained = set[str]()
     for group in stats.failures:
         yield from _failure(group)
-        what_to_do = explain(group.error)
+        what_to_do = advice_for(group.cause)
         if what_to_do not in explained:
             explained.add(what_to_do)
             yield from textwrap.wrap(
@@ -169,17 +172,52 @@ def _failure(group: FailureGroup) -> Iterator[str]:
 def _relays(stats: Stats) -> Iterator[str]:
     yield ""
     alive = stats.relays_alive
-    yield f"Relays: {len(alive)} running" if alive else "Relays: none running. Start outbox_relay."
+    yield f"Relays: {len(alive) or 'none'} running"
     for relay in alive:
         yield from _relay(relay)
-    for relay in stats.relays_missing:
-        yield f"  {relay.name} vanished, last seen {with_zone(relay.seen_at)}: start it again"[
-            :_WIDTH
-        ]
 
 
 def _relay(relay: RelaySeen) -> Iterator[str]:
     yield f"  {relay.name}, since {with_zone(relay.started_at)}"[:_WIDTH]
     for alias, reason in relay.open_breakers.items():
-        down = printable(f"{alias} is down: {reason}")
-        yield from textwrap.wrap(down, _WIDTH, initial_indent=" " * 4, subsequent_indent=" " * 6)
+        yield from _wrapped(f"{alias} is down: {reason}", 4)
+
+
+_COLUMNS: Final = "  {:>9} {:>11} {:>9} {:>8} {:>9} {:>12} {:>11}"
+
+
+def _flow(stats: Stats) -> Iterator[str]:
+    if stats.flow:
+        yield ""
+        yield "Queues and consumers (? is unknown)"
+        yield _COLUMNS.format(
+            "backlog", "waiting", "retrying", "dead", "attached", "handled/min", "failed/min"
+        )
+    for row in stats.flow:
+        where = f"on the queue {row.queue}" if row.queue else row.transport
+        yield from _wrapped(f"{row.kind} {row.name} ({where}) {row.paused}", 2)
+        yield _COLUMNS.format(*_figures(row))
+
+
+def _figures(row: FlowRow) -> Iterator[str]:
+    waited = row.without_progress if row.is_judged_by_progress else row.oldest
+    for value in (
+        row.backlog,
+        None if waited is None else in_words(waited),
+        row.retrying,
+        row.dead,
+    ):
+        # The consumers of a broker's queue share these figures.
+        yield "" if row.queue else "?" if value is None else str(value)
+    for number in (row.attached, row.handled_per_minute, row.failed_per_minute):
+        yield "?" if number is None else f"{number:,.0f}"
+
+
+def _consumers(stats: Stats) -> Iterator[str]:
+    alive = [each for each in stats.consumers if each.is_alive]
+    if alive or stats.flow:
+        yield ""
+        yield f"Consumer processes: {len(alive) or 'none'} running"
+    for each in alive:
+        yield from _wrapped(f"{each.name}, {each.state}: {', '.join(each.consumes)}", 2)
+        yield f"    {each.handled:,} handled, {each.failed:,} failed since {with_zone(each.started_at)}"

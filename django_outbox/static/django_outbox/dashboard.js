@@ -5,13 +5,12 @@
   const start = (panel) => {
     const figures = panel.querySelector("[data-outbox-figures]");
     const stale = panel.querySelector(".outbox-stale");
-    const details = panel.closest("details");
     let isBusy = false;
 
-    const isSeen = () => document.visibilityState === "visible" && (!details || details.open);
+    const isSeen = () => document.visibilityState === "visible";
 
-    // After a refresh, a link or button is identified by its href or value.
-    const keyOf = (element) => element.getAttribute("href") || element.value;
+    // After a refresh, the focused element is found again by its key, href, value or id.
+    const keyOf = (element) => element.dataset.key || element.getAttribute("href") || element.value || element.id;
 
     // Do not replace the panel while the user has selected text in it or is pressing a button.
     const isInUse = () => {
@@ -23,11 +22,7 @@
     const replace = (html) => {
       const active = document.activeElement;
       const key = active && figures.contains(active) ? keyOf(active) : null;
-      const opened = [...figures.querySelectorAll("details")].map((each) => each.open);
       figures.innerHTML = html; // the HTML comes from this server, which escapes every value
-      figures.querySelectorAll("details").forEach((each, index) => {
-        if (index in opened) each.open = opened[index];
-      });
       if (key) {
         const again = [...figures.querySelectorAll(active.tagName)].find((each) => keyOf(each) === key);
         if (again) again.focus({ preventScroll: true });
@@ -53,7 +48,6 @@
 
     setInterval(refresh, Number(panel.dataset.outboxSeconds) * 1000);
     document.addEventListener("visibilitychange", refresh);
-    if (details) details.addEventListener("toggle", refresh);
     if ("outboxEmpty" in panel.dataset) refresh();
   };
 

@@ -38,26 +38,30 @@ def text_of(page: Any) -> str:
     return re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page.content.decode()))
 
 
+def problems(page: Any) -> dict[str, Any]:
+    return {each.code: each for each in page.context["diagnoses"]}
+
+
 @everywhere
 def test_it_shows_counts_failures_and_relays(browse):
     one_in_every_state()
     make(topic="invoice.issued", last_error="no queue is bound")
     relay()
     shown = text_of(browse("view").get(DASHBOARD))
-    for words in ("2 dead", "1 published", "1 in flight", "no queue is bound", "1 relay running"):
+    for words in ("2 dead", "1 published", "1 in flight", "no queue is bound", "host:1 running"):
         assert words in shown
     assert "2 dead messages" in shown
 
 
 @everywhere
-def test_it_takes_ten_statements_and_so_does_its_panel(browse):
+def test_it_takes_twelve_statements_and_so_does_its_panel(browse):
     one_in_every_state()
     client = browse("view")
     for path in (DASHBOARD, f"{DASHBOARD}panel/", f"{DASHBOARD}panel/?brief=1"):
         with CaptureQueriesContext(connection) as queries:
             assert client.get(path).status_code == 200
         ours = [q["sql"] for q in queries if "django_outbox_" in q["sql"]]
-        assert 0 < len(ours) <= 10
+        assert 0 < len(ours) <= 12
 
 
 def test_each_failure_leads_to_the_list_of_its_messages(browse):
@@ -75,14 +79,13 @@ def test_a_broker_that_is_down_is_named_with_its_reason_and_since_when(browse):
     since = timezone.now() - hours(2)
     outage = {"reason": "the broker cannot be reached", "since": since.isoformat()}
     relay(breakers={"default": outage})
-    shown = text_of(browse("view").get(DASHBOARD))
-    assert "&#x27;default&#x27; has not accepted messages since" in shown
-    assert f"{since:%H:%M:%S}: the broker cannot be reached." in shown
+    page = browse("view").get(DASHBOARD)
+    assert problems(page)["broker_down"].subject == "default"
+    assert f"{since:%H:%M:%S} UTC: the broker cannot be reached" in text_of(page)
 
 
 def test_without_a_relay_it_says_what_to_start(browse):
-    shown = text_of(browse("view").get(DASHBOARD))
-    assert "No relay is running. No message is due" in shown
+    assert problems(browse("view").get(DASHBOARD))["no_relay"].level == "warning"
     make(Status.PENDING)
     shown = text_of(browse("view").get(DASHBOARD))
     assert "No relay is running, and 1 message is" in shown
@@ -116,16 +119,15 @@ def test_nothing_is_stuck_is_not_said_where_something_is(browse, capsys):
     page = client.get(DASHBOARD)
     assert "Nothing is stuck" not in text_of(page)
     assert "28 calls to other systems have no known outcome, the oldest for 20 h" in text_of(page)
-    assert "The relay killed:1" in text_of(page)
-    [calls] = re.findall(r'href="([^"]+)">View these calls<', page.content.decode())
+    assert "killed:1" in problems(page)["relay_missing"].details
+    [calls] = re.findall(r'href="([^"]+)" data-key="calls_unresolved', page.content.decode())
     assert client.get(calls).context["cl"].result_count == 28
 
-    with pytest.raises(CommandError, match=r"The outcome of a call .* unknown for 20 h") as raised:
+    with pytest.raises(CommandError, match="20 h") as raised:
         call_command("outbox_stats", "--max-age", "15m")
     assert raised.value.returncode == 2
     said = " ".join(capsys.readouterr().out.split())
-    assert "28 to other systems without a known outcome, the oldest for 20 h" in said
-    assert "killed:1 vanished" in said
+    assert all(word in said for word in ("[calls_unresolved]", "[relay_missing]", "killed:1"))
 
     health = HealthView.as_view()(RequestFactory().get("/"))
     codes = [each["code"] for each in json.loads(health.content)["troubles"]]
@@ -144,8 +146,7 @@ def test_an_unresolved_call_is_a_warning_until_it_exceeds_the_alert_age(browse, 
     client = browse("view")
     for alert_age, level in ((hours(3), "warning"), (hours(1), "error")):
         outbox_settings(ALERT_AGE=alert_age)
-        advice = client.get(DASHBOARD).context["advice"]
-        assert [each.level for each in advice if each.is_of_calls] == [level]
+        assert problems(client.get(DASHBOARD))["calls_unresolved"].level == level
 
 
 def test_a_message_that_is_due_for_too_long_is_told(browse, outbox_settings):
@@ -153,9 +154,9 @@ def test_a_message_that_is_due_for_too_long_is_told(browse, outbox_settings):
     outbox_settings(ALERT_AGE=hours(5))
     make(Status.PENDING, available_at=timezone.now() - hours(4))
     client = browse("view")
-    assert "has waited for" not in text_of(client.get(DASHBOARD))
+    assert "too_old" not in problems(client.get(DASHBOARD))
     outbox_settings(ALERT_AGE=hours(3))
-    assert "The oldest due message has waited for 4 h" in text_of(client.get(DASHBOARD))
+    assert "4 h" in problems(client.get(DASHBOARD))["too_old"].summary
 
 
 def waiting(status=Status.PENDING, **fields: Any) -> OutboxMessage:
@@ -175,10 +176,10 @@ def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_set
     client = browse("view")
     with CaptureQueriesContext(connection) as queries:
         page = client.get(DASHBOARD)
-    assert "has waited for 1 d, behind one that failed." in text_of(page)
+    assert problems(page)["too_old"].button.args == (failed.pk,)
     assert f'href="{LIST}{failed.pk}/change/"' in page.content.decode()
     assert "do not keep up" not in text_of(page)
-    assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 10
+    assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 12
 
 
 @pytest.mark.parametrize("database", ["mysql"], indirect=True)
@@ -200,13 +201,13 @@ def test_what_waits_for_a_message_in_flight_is_the_relays_to_send(browse):
     relay()
     in_flight(aggregate_type="invoice", aggregate_id="7")
     waiting()
-    shown = text_of(browse("view").get(DASHBOARD))
-    assert "has waited for 1 d. The relays do not keep up" in shown
-    assert "waits for an earlier one" not in shown
+    found = problems(browse("view").get(DASHBOARD))
+    assert list(found) == ["too_old"]
+    assert found["too_old"].button.selection.state == "ready"
 
 
 def test_an_error_is_explained_beside_its_number(browse):
-    make(last_error="no queue is bound for its topic: 312 NO_ROUTE")
+    make(last_error="no queue is bound for its topic: 312 NO_ROUTE", last_cause="returned")
     assert "outbox_topology" in text_of(browse("view").get(DASHBOARD))
 
 

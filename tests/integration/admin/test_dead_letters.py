@@ -54,7 +54,7 @@ def letters(plant: Plant, person_registered: None) -> list[str]:
 def test_letters_are_counted_listed_and_shown_without_what_is_personal(browse, plant, letters):
     client = browse("view")
     panel = client.get(f"{LIST}dashboard/panel/").content.decode()
-    assert f"2 messages, which are now in {plant.dead_letter_queue}" in panel
+    assert f"{plant.dead_letter_queue}&#x27; has 2 dead letters" in panel
     assert f"dead-letters/?queue={plant.dead_letter_queue}" in panel
     listed = client.get(PAGE).content.decode()
     assert all(letter in listed for letter in letters)
@@ -133,8 +133,7 @@ def test_a_dead_letter_queue_that_others_declared_is_reached_once_the_settings_n
     assert f"{dead} (1)" in client.get(PAGE).content.decode()
     assert "reports.build" in client.get(PAGE, {"queue": dead}).content.decode()
     assert (
-        f"1 message, which is now in {dead}"
-        in client.get(f"{LIST}dashboard/panel/").content.decode()
+        f"{dead}&#x27; has 1 dead letter" in client.get(f"{LIST}dashboard/panel/").content.decode()
     )
     plant.broker.channel.queue_delete(dead)
 

@@ -119,7 +119,9 @@ def test_more_pending_messages_than_are_looked_through_give_the_least(browse, mo
 
 
 def test_the_last_error_is_explained(browse):
-    message = make(last_error="no queue is bound for its topic: 312 NO_ROUTE")
+    message = make(
+        last_error="no queue is bound for its topic: 312 NO_ROUTE", last_cause="returned"
+    )
     page = page_of(browse("view"), message)
     assert "no queue is bound for its topic: 312 NO_ROUTE" in page
     assert "outbox_topology" in page
@@ -128,7 +130,7 @@ def test_the_last_error_is_explained(browse):
 def test_advice_to_requeue_stands_only_where_that_can_be_done(browse):
     client = browse("view", "requeue")
     for message in one_in_every_state().values():
-        OutboxMessage.objects.filter(pk=message.pk).update(last_error="312 no queue is bound")
+        OutboxMessage.objects.filter(pk=message.pk).update(last_error="312", last_cause="returned")
         page = page_of(client, message)
         assert ("Dead messages must be requeued." in page) == ("/act/requeue/" in page)
 

@@ -9,7 +9,7 @@ pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.options import GroupQueue, valid_options
 from django_outbox.kafka.source import KafkaSource
-from django_outbox.operations.dead_letters import count_dead_letters
+from django_outbox.operations.backlog import read_brokers
 from tests.support.ports import free_port
 
 CHECK_IDS = ("django_outbox.W075", "django_outbox.W076", "django_outbox.W077")
@@ -97,7 +97,7 @@ def test_readers_name_the_property_that_the_consumer_refuses(configure):
         source.fetch(1, 0)
     with pytest.raises(CommandError, match=r"session\.timeout\.ms"):
         call_command("outbox_dead_letters")
-    assert count_dead_letters() == {"ledger.dead": None}
+    assert read_brokers().dead_letters == {"ledger.dead": None}
 
 
 def test_outbox_topology_names_the_property_that_the_client_refuses(configure):

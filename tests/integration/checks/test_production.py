@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from datetime import timedelta
 
 import pytest
 from celery import Celery, current_app
-from django.db import connections, transaction
+from django.db import OperationalError, connections, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from kombu import Exchange, Queue
@@ -18,6 +20,7 @@ from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
 from tests.conftest import EVERY_DATABASE
 from tests.support.services import session_name
+from tests.support.threads import wait_until
 
 RUNNING = {"deploy": True, "databases": ["default"]}
 
@@ -146,10 +149,9 @@ def test_an_outbox_that_works_is_reported_for_nothing(database, only):
 def test_a_relay_that_was_never_seen_or_long_ago_is_reported(database, only):
     (message,) = only("W020", **RUNNING)
     assert message.id == "django_outbox.W020"
-    assert "yet" in message.msg
     RelayProcess.objects.create(name="host:1", seen_at=timezone.now() - timedelta(hours=1))
     (message,) = only("W020", **RUNNING)
-    assert "since 20" in message.msg
+    assert "host:1" in message.msg
     RelayProcess.objects.create(name="host:2", stopped_at=timezone.now())
     assert not only("W020", **RUNNING)
 
@@ -162,7 +164,7 @@ def test_a_message_that_waits_for_longer_than_the_alert_age_is_reported(database
     (message,) = only("W021", **RUNNING)
     assert message.id == "django_outbox.W021"
     assert "due for 7 h" in message.msg
-    assert "(5 min)" in message.msg
+    assert "5 min" in message.msg
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
@@ -212,6 +214,33 @@ def test_a_session_that_holds_back_vacuum_is_named_with_its_age(database, only, 
     assert f"The session {pid} (a forgotten shell) has been idle" in message.msg
     idle.close()
     assert not only("W023", **RUNNING)
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_long_query_that_holds_back_vacuum_is_named_without_its_text(
+    database, only, outbox_settings
+):
+    outbox_settings(ALERT_AGE=0.001)
+    pids = []
+
+    def report() -> None:
+        with (
+            closing(connections["default"]) as own,
+            own.cursor() as cursor,
+            suppress(OperationalError),
+        ):
+            pids.append(own.connection.info.backend_pid)
+            cursor.execute("SELECT pg_sleep(60), 'Jane Doe'")
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(report)
+        try:
+            wait_until(lambda: pids and only("W023", **RUNNING), "the query is reported")
+            (message,) = only("W023", **RUNNING)
+        finally:
+            connections["default"].cursor().execute("SELECT pg_cancel_backend(%s)", pids)
+    assert f"pg_cancel_backend({pids[0]})" in message.hint
+    assert "Jane" not in f"{message.msg} {message.hint}"
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)

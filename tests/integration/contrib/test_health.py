@@ -70,7 +70,7 @@ def test_a_message_that_waits_for_too_long_is_trouble(database, relay, outbox_se
     OutboxMessage.objects.update(available_at=timezone.now() - timedelta(minutes=6))
     status, answer = view()
     assert (status, codes(answer)) == (503, ["too_old"])
-    assert "300 s" in check()
+    assert "5 min" in check()
     assert view(max_age=timedelta(hours=1))[0] == 200
     outbox_settings(ALERT_AGE=3600)
     assert view()[0] == 200

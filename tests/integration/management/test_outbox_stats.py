@@ -32,7 +32,7 @@ def test_the_text_is_readable_at_80_columns(database):
     said = run()
     assert max(map(len, said.splitlines())) <= 80
     assert re.search(r"oldest due    1 h( \d+ min)? ago", said)
-    assert "broker down   default" in said
+    assert "[broker_down]" in said
     assert "Relays: 1" in said
     assert "no error was recorded" in said
 
@@ -63,6 +63,10 @@ def test_json_has_the_documented_keys(database):
         "calls_unresolved",
         "dead_letters",
         "broker_down",
+        "brokers",
+        "flow",
+        "consumers",
+        "problems",
     }
     assert found["counts"] == {
         state: {"number": number, "is_estimate": False}
@@ -88,7 +92,9 @@ def test_json_has_the_documented_keys(database):
 def test_the_exit_code_tells_that_a_message_has_been_due_for_too_long(database):
     stored(available_at=timezone.now() - AN_HOUR)
     run("--max-age", "2h")
-    with pytest.raises(CommandError, match=r"due for 1 h( \d+ min)?, longer than 15 min") as raised:
+    with pytest.raises(
+        CommandError, match=r"due for 1 h( \d+ min)?, and the limit is 15 min"
+    ) as raised:
         run("--max-age", "15m")
     assert raised.value.returncode == 2
 

@@ -1,20 +1,17 @@
-"""How counts and charts are written, and that what is explained is what the code writes."""
+"""How counts and charts are written, and that every cause has advice."""
 
 from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 
 from django_outbox.admin.dashboard import bars
-from django_outbox.operations import states
-from django_outbox.operations.states import EXPLANATIONS, explain
+from django_outbox.causes import Cause
+from django_outbox.operations.advice import advice_for
 from django_outbox.operations.stats import Count, Minute
 from django_outbox.templatetags.outbox_admin import outbox_count
-
-ROOT = Path(__file__).parents[3] / "django_outbox"
 
 
 def test_more_than_are_counted_are_10_000_and_more() -> None:
@@ -51,17 +48,10 @@ def test_a_chart_says_in_words_what_it_shows() -> None:
     )
 
 
-@pytest.mark.parametrize("pattern", [pattern for pattern, _ in EXPLANATIONS])
-def test_what_is_explained_is_what_is_written(pattern: str) -> None:
-    """Each alternative stands in the code that writes it, or is a word of the broker's own."""
-    code = "\n".join(
-        path.read_text("utf-8") for path in ROOT.rglob("*.py") if path != Path(states.__file__)
-    )
-    brokers_own = {"NOT_FOUND", "ACCESS_REFUSED", "PRECONDITION_FAILED", "too large"}
-    for alternative in pattern.removeprefix("^").split("|"):
-        words = alternative.replace("\\", "").replace("consumer '", "consumer {name!r}")
-        assert words in brokers_own or words in code, words
+@pytest.mark.parametrize("cause", Cause)
+def test_every_cause_has_advice(cause: Cause) -> None:
+    assert advice_for(cause)
 
 
-def test_what_is_unheard_of_is_not_explained() -> None:
-    assert explain("something else") == ""
+def test_a_failure_without_a_known_cause_gets_no_advice() -> None:
+    assert advice_for("") == advice_for("from_a_later_version") == ""

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from django_outbox.relay.health import Condition, LivenessFile, ReadinessFile
+from django_outbox.relay.health import BrokerProbes, Condition, LivenessFile, ReadinessFile
 from tests.support.threads import wait_until
 
 GOOD = Condition()
@@ -27,7 +27,7 @@ class Broker:
 
 
 def readiness(path: Path, **brokers: Any) -> ReadinessFile:
-    return ReadinessFile(path, brokers)
+    return ReadinessFile(path, BrokerProbes(brokers))
 
 
 def wait_until_ready(ready: ReadinessFile, path: Path) -> None:

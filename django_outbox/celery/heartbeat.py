@@ -1,0 +1,153 @@
+"""The bootsteps that make a Celery worker send heartbeats.
+
+The worker's main process writes them, because it holds the connection to the broker and outlives the pool's
+processes. Whichever process runs a task sends it the result as a datagram, which never blocks.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from time import monotonic
+from typing import Any, Final
+
+from celery import bootsteps, signals, states
+
+from django_outbox.causes import Cause
+from django_outbox.celery import compat
+from django_outbox.consumers.activity import Activity, Report
+from django_outbox.consumers.heartbeat import heartbeat
+from django_outbox.consumers.policy import Failed
+from django_outbox.logs import class_name
+from django_outbox.rabbitmq.topology import topology
+from django_outbox.signals import consumer_failed
+
+_DATAGRAM_BYTES: Final = 8192
+#: The characters of a failure's reason that fit into a datagram, however they are escaped.
+_REASON_LENGTH: Final = 200
+
+
+class _WorkerActivity(Activity):
+    """The activity of a worker whose tasks may run in other processes."""
+
+    def __init__(self) -> None:
+        super().__init__("celery")
+        self.queues: dict[str, str] = {}
+        """The name of each consumed queue, by its name and by its routing key."""
+        self._running_since: dict[str, float] = {}
+        self._busy_from: float | None = None
+
+    def queue_of(self, routing_key: str | None) -> str:
+        """Return the queue that a task came from. Celery does not tell it, so fall back on the first."""
+        return self.queues.get(routing_key or "") or next(iter(self.queues.values()), "celery")
+
+    def reports(self) -> list[Report]:
+        """Return the counts, and add the running times that the main process observes."""
+        now = monotonic()
+        running, waiting = compat.running_and_waiting()
+        self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}
+        self._busy_from = (self._busy_from or now) if waiting else None
+        longest: dict[tuple[str, str], float] = {}
+        for request in running:
+            key = self.queue_of(request.delivery_info.get("routing_key")), _name_of(request.task)
+            longest[key] = max(longest.get(key, 0.0), now - self._running_since[request.id])
+            self.subscribe(*key)
+        return [
+            replace(
+                each,
+                running_for=round(longest.get((each.queue, each.consumer), 0.0), 3),
+                busy_for=round(now - (self._busy_from or now), 3),
+                wait=None,
+            )
+            for each in super().reports()
+        ]
+
+
+def _name_of(task: Any) -> str:
+    return str(getattr(task, "consumer_name", "") or task.name)
+
+
+class SendsHeartbeats(bootsteps.StartStopStep):
+    """A worker bootstep that counts the results of tasks and keeps the heartbeat running."""
+
+    requires = ("celery.worker.components:Pool",)
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        self._running = ExitStack()
+        self._failure = threading.local()
+
+    def create(self, worker: Any) -> None:
+        """Open the sockets and connect the signals before the pool starts, so that its processes inherit them."""
+        self._activity = worker.outbox_activity = _WorkerActivity()
+        self._reading, self._writing = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._running.enter_context(self._writing).setblocking(False)
+        consumer_failed.connect(self._note_failure)
+        signals.task_postrun.connect(self._send_result)
+        self._running.callback(consumer_failed.disconnect, self._note_failure)
+        self._running.callback(signals.task_postrun.disconnect, self._send_result)
+
+    def start(self, worker: Any) -> None:
+        self._running.enter_context(heartbeat(self._activity))
+        counting = threading.Thread(target=self._count_results, name="outbox results", daemon=True)
+        counting.start()
+        self._running.callback(counting.join, 1)
+        self._running.callback(self._send, None)
+
+    def stop(self, worker: Any) -> None:
+        self._running.close()
+
+    terminate = stop
+
+    def _note_failure(self, failed: Failed, **kwargs: Any) -> None:
+        self._failure.found = failed.cause, failed.reason[:_REASON_LENGTH]
+
+    def _send_result(self, task: Any, state: str | None, retval: Any, **kwargs: Any) -> None:
+        failure = vars(self._failure).pop("found", None)
+        if task.request.is_eager or state == states.IGNORED:
+            return
+        if state == states.SUCCESS:
+            failure = None, ""
+        cause, error = failure or (
+            Cause.RAISED,
+            class_name(retval) if isinstance(retval, BaseException) else "",
+        )
+        routing_key = (task.request.delivery_info or {}).get("routing_key")
+        self._send([routing_key, _name_of(task), cause, error])
+
+    def _send(self, result: list[Any] | None) -> None:
+        with suppress(OSError):  # If the buffer is full, this result is not counted.
+            self._writing.send(json.dumps(result, default=str).encode())
+
+    def _count_results(self) -> None:
+        with self._reading:
+            while result := json.loads(self._reading.recv(_DATAGRAM_BYTES)):
+                routing_key, *outcome = result
+                self._activity.count(self._activity.queue_of(routing_key), *outcome)
+
+
+class ReportsConnection(bootsteps.StartStopStep):
+    """A consumer bootstep. Celery starts it after each connection to the broker and stops it after each loss."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def start(self, consumer: Any) -> None:
+        if activity := _activity_of(consumer):
+            queues = consumer.app.amqp.queues.consume_from.values()
+            # The partitions of a queue in OUTBOX["TOPOLOGY"] are reported as one queue.
+            names = {each.name: topology().work_queue(each.name).name for each in queues}
+            activity.queues = {each.routing_key: names[each.name] for each in queues} | names
+            for name in names.values():
+                activity.subscribe(name, "")
+            activity.set_connected(True)
+
+    def stop(self, consumer: Any) -> None:
+        if activity := _activity_of(consumer):
+            activity.set_connected(False)
+
+
+def _activity_of(consumer: Any) -> _WorkerActivity | None:
+    return getattr(consumer.controller, "outbox_activity", None)

@@ -1,0 +1,97 @@
+"""Read the length of Celery's queues through kombu, over a connection that stays open."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final
+
+from celery import current_app
+from celery.app.utils import find_app
+
+from django_outbox.conf import outbox_settings
+from django_outbox.logs import class_name
+from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
+from django_outbox.routing import CELERY_TASKS
+
+#: The timeout in seconds for connecting and for each answer.
+_TIMEOUT: Final = 5.0
+
+
+def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> CeleryMonitor | None:
+    """Return a monitor for the queues that Celery workers have reported, or None if no app has a broker.
+
+    If task calls go through the outbox, the app's configured queues are included. The queues in ``known`` are
+    left out, because another monitor reads them.
+    """
+    publishers = outbox_settings().publishers
+    names, app = set(of_workers), current_app
+    if CELERY_TASKS in publishers:
+        app = publishers[CELERY_TASKS].options["APP"]
+        if not names:
+            names.update(app.amqp.queues)
+    elif names:
+        paths = (each.options.get("APP") for each in publishers.values())
+        app = next((find_app(path) for path in paths if isinstance(path, str)), app)
+    names.difference_update(known)
+    # Without a URL, Celery would try a RabbitMQ on this host.
+    if not names or not (app.conf.broker_read_url and not app.conf.task_always_eager):
+        return None
+    return CeleryMonitor(app, sorted(names))
+
+
+class CeleryMonitor:
+    """The ``QueueMonitor`` for the queues of a Celery app.
+
+    Tasks that a worker has prefetched, including retries with a countdown, are not counted.
+    """
+
+    transport = "celery"
+
+    def __init__(self, app: Any, names: list[str]) -> None:
+        self._app = app
+        self._connection: Any = None
+        self.queues = [QueueDepth(name) for name in names]
+
+    def read(self) -> list[QueueDepth]:
+        """Return the figures of each queue, or raise ``BrokerUnavailable``."""
+        if self._connection is not None:
+            # The broker may have closed an idle connection, which says nothing about its state now.
+            with suppress(Exception):
+                return [self._depth(each.name) for each in self.queues]
+            self.close()
+        try:
+            timeouts = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
+            self._connection = self._app.connection_for_read(
+                connect_timeout=_TIMEOUT,
+                heartbeat=0,
+                transport_options=dict.fromkeys(timeouts, _TIMEOUT),
+            )
+            self._connection.connect()
+            return [self._depth(each.name) for each in self.queues]
+        except (
+            Exception
+        ) as error:  # Each kombu transport raises its own errors, which may quote the URL.
+            self.close()
+            raise BrokerUnavailable(f"Celery's broker raised {class_name(error)}") from None
+
+    def close(self) -> None:
+        """Close the connection."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with suppress(Exception):
+                connection.release()
+
+    def _depth(self, name: str) -> QueueDepth:
+        is_amqp = self._connection.transport.driver_type == "amqp"
+        try:
+            # RabbitMQ reopens the channel if the queue is missing. On Redis, a channel is a connection.
+            found = self._connection.default_channel.queue_declare(name, passive=True)
+        except self._connection.channel_errors as error:
+            if str(getattr(error, "reply_code", "")) != "404":
+                raise
+            # Redis deletes a list when it becomes empty, and Celery creates a queue when it first uses it.
+            return QueueDepth(name, backlog=0, attached=0 if is_amqp else None)
+        # Only RabbitMQ knows its consumers. Other transports always report 0.
+        attached = found.consumer_count if is_amqp else None
+        return QueueDepth(name, backlog=found.message_count, attached=attached)

@@ -1,0 +1,185 @@
+"""Count what a worker's consumers do, for the heartbeat of its process.
+
+The worker's thread only adds to counters in memory. The heartbeat's thread reads them.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
+from math import inf
+from time import monotonic
+from typing import Any, Final
+
+from django_outbox.causes import Cause
+from django_outbox.text import shortened
+
+#: Rates are measured over this many seconds.
+WINDOW: Final = 60.0
+#: If this many seconds pass between two handlers, the worker was waiting for messages.
+_IDLE_GAP: Final = 0.25
+#: The maximum number of characters of an error that a heartbeat stores.
+_ERROR_LENGTH: Final = 200
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """What one worker reports about one consumer on one queue. It is stored as JSON. Times are seconds."""
+
+    transport: str = ""
+    queue: str = ""
+    """The broker's queue. It is empty if the consumer's messages are stored in the database."""
+    consumer: str = ""
+    """It is empty for messages that reached no consumer."""
+    handled: int = 0
+    failed: int = 0
+    recently_handled: int = 0
+    recently_failed: int = 0
+    window: float = WINDOW
+    """The period that the two recent counts cover."""
+    streak: int = 0
+    """The number of attempts that have failed since the last success."""
+    failing_for: float = 0.0
+    """How long ago the first of these attempts failed."""
+    cause: str = ""
+    """The ``Cause`` of the last failure."""
+    error: str = ""
+    running_for: float = 0.0
+    """How long the current call of the handler has been running."""
+    busy_for: float = 0.0
+    """How long the worker has had messages to handle without a break."""
+    wait: float | None = None
+    """How long recent messages waited before their first attempt, if that is known."""
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> Report:
+        """Return a stored report, ignoring the keys that a newer version has added."""
+        return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
+
+
+@dataclass(slots=True)
+class _Counters:
+    handled: int = 0
+    failed: int = 0
+    streak: int = 0
+    failing_since: float = 0.0
+    cause: str = ""
+    error: str = ""
+    shortest_wait: float = inf
+    last_wait: float | None = None
+    history: deque[tuple[float, int, int]] = field(default_factory=deque)
+    """The time and the two counts at each heartbeat within the window."""
+
+
+class Activity:
+    """The state and the counters of one worker."""
+
+    def __init__(self, transport: str, subscriptions: Iterable[tuple[str, str]] = ()) -> None:
+        """Take the name of the transport, and the pairs of queue and consumer that the worker serves."""
+        self.transport = transport
+        self.is_connected = False
+        self.problem = ""
+        """Why the worker is not connected, or which exception ended it."""
+        self.has_changed = threading.Event()
+        """Set to ask for a heartbeat now. The heartbeat replaces it with its own event."""
+        self._lock = threading.Lock()
+        self._counters: dict[tuple[str, str], _Counters] = {}
+        self._running: tuple[tuple[str, str], float] | None = None
+        self._busy_since = self._ended_at = -inf
+        self._reported_at = monotonic()
+        for key in subscriptions:
+            self.subscribe(*key)
+
+    def subscribe(self, queue: str, consumer: str) -> None:
+        """Report this queue and consumer from now on, even before they have received a message."""
+        with self._lock:
+            self._of((queue, consumer))
+
+    def set_connected(self, is_connected: bool, problem: str = "") -> None:
+        """Record whether the worker can receive messages. A change is reported immediately."""
+        is_new = is_connected != self.is_connected or bool(problem) != bool(self.problem)
+        self.is_connected, self.problem = is_connected, shortened(problem, _ERROR_LENGTH)
+        if is_new:
+            self.has_changed.set()
+
+    def begin(self, queue: str, consumer: str, age: float | None) -> None:
+        """Record that a handler starts. ``age`` is the message's age in seconds, or None for a retry."""
+        now, key = monotonic(), (queue, consumer)
+        with self._lock:
+            counters = self._of(key)
+            if now - self._ended_at > _IDLE_GAP:
+                self._busy_since = now
+            self._running = key, now
+            if age is not None:
+                # A scheduled or replayed message is old although it has not waited. No message has waited for
+                # longer than the worker has been busy, and one prompt message shows that there is no backlog.
+                counters.shortest_wait = min(counters.shortest_wait, age, now - self._busy_since)
+
+    def end(self) -> None:
+        """Record that the handler has returned or raised."""
+        self._ended_at = monotonic()
+        self._running = None
+
+    def count(self, queue: str, consumer: str, cause: str | None = None, error: str = "") -> None:
+        """Count a handled message, or a failed attempt if there is a ``cause``."""
+        if cause == Cause.HANDLER_POSTPONED:
+            return
+        with self._lock:
+            counters = self._of((queue, consumer))
+            if cause is None:
+                counters.handled += 1
+                counters.streak = 0
+            else:
+                counters.failed += 1
+                counters.streak += 1
+                if counters.streak == 1:
+                    counters.failing_since = monotonic()
+                counters.cause, counters.error = cause, error
+
+    def reports(self) -> list[Report]:
+        """Return a report for each queue and consumer, and start the next measuring period."""
+        now = monotonic()
+        with self._lock:
+            self._reported_at = now
+            return [self._report(key, each, now) for key, each in self._counters.items()]
+
+    def _of(self, key: tuple[str, str]) -> _Counters:
+        counters = self._counters.get(key)
+        if counters is None:
+            counters = self._counters[key] = _Counters(history=deque([(self._reported_at, 0, 0)]))
+        return counters
+
+    def _report(self, key: tuple[str, str], counters: _Counters, now: float) -> Report:
+        history, running = counters.history, self._running
+        while len(history) > 1 and history[1][0] <= now - WINDOW:
+            history.popleft()
+        since, handled, failed = history[0]
+        history.append((now, counters.handled, counters.failed))
+        is_running = running is not None and running[0] == key
+        is_busy = running is not None or now - self._ended_at <= _IDLE_GAP
+        if not is_busy:
+            counters.last_wait = 0.0
+        elif counters.shortest_wait < inf:
+            counters.last_wait = round(max(counters.shortest_wait, 0.0), 3)
+        elif not is_running:
+            counters.last_wait = None
+        counters.shortest_wait = inf
+        return Report(
+            transport=self.transport,
+            queue=key[0],
+            consumer=key[1],
+            handled=counters.handled,
+            failed=counters.failed,
+            recently_handled=counters.handled - handled,
+            recently_failed=counters.failed - failed,
+            window=round(now - since, 3),
+            streak=counters.streak,
+            failing_for=round(now - counters.failing_since, 3) if counters.streak else 0.0,
+            cause=counters.cause,
+            error=shortened(counters.error, _ERROR_LENGTH),
+            running_for=round(now - running[1], 3) if running and is_running else 0.0,
+            busy_for=round(now - self._busy_since, 3) if is_busy else 0.0,
+            wait=counters.last_wait,
+        )

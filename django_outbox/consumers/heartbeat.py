@@ -1,0 +1,149 @@
+"""Keep the row of a consumer process in ``ConsumerProcess`` up to date.
+
+One thread writes the row for all workers of the process, so a slow handler does not delay the heartbeat and a
+slow database does not delay the handlers. The row is only for monitoring, and a failure to write it is ignored.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
+from dataclasses import asdict, replace
+from typing import Any, Final
+
+from django.db import connections
+
+import django_outbox
+from django_outbox.consumers.activity import Activity, Report
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.claims import _storable
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.connecting import own_connection
+from django_outbox.encryption.tenancy import configured
+from django_outbox.logs import class_name
+from django_outbox.models import ConsumerProcess
+from django_outbox.tenants import current_tenant
+
+logger = logging.getLogger("django_outbox.consumers")
+
+#: Seconds between two heartbeats.
+INTERVAL: Final = 10.0
+#: The minimum number of seconds between two heartbeats, even if a connection keeps changing its state.
+_MIN_INTERVAL: Final = 0.5
+#: Seconds that a stopping process waits for its last heartbeat.
+_LAST_BEAT_TIMEOUT: Final = 3.0
+
+_lock = threading.Lock()
+#: The running heartbeats by process id, database alias and tenant. A forked process starts its own.
+_heartbeats: dict[tuple[int, str, str | None], _Heartbeat] = {}
+
+
+@contextmanager
+def heartbeat(activity: Activity) -> Iterator[None]:
+    """Report a worker's activity while the block runs. After the last worker, mark the process as stopped."""
+    key = os.getpid(), outbox_alias(), current_tenant()
+    with _lock:
+        if key in _heartbeats:
+            _heartbeats[key].add(activity)
+        else:
+            _heartbeats[key] = _Heartbeat(*key[1:], activity)
+        beating = _heartbeats[key]
+    try:
+        yield
+    except Exception as error:
+        activity.problem = f"ended by {class_name(error)}"
+        raise
+    finally:
+        with _lock:
+            if not beating.remove(activity):
+                del _heartbeats[key]
+                beating.stop()
+
+
+class _Heartbeat:
+    """The thread that writes one process's row."""
+
+    def __init__(self, alias: str, tenant: str | None, first: Activity) -> None:
+        self._alias, self._tenant = alias, tenant
+        suffix = f":{os.getpid()}"
+        self._name = socket.gethostname()[: 100 - len(suffix)] + suffix
+        self._activities: tuple[Activity, ...] = ()
+        self._ended = Counter[str]()
+        """The totals of the workers that have ended while others continued."""
+        self._has_begun = False
+        self._wake, self._stopping = threading.Event(), threading.Event()
+        self.add(first)
+        self._thread = threading.Thread(target=self._run, name="outbox heartbeat", daemon=True)
+        self._thread.start()
+
+    def add(self, activity: Activity) -> None:
+        activity.has_changed = self._wake
+        self._activities += (activity,)
+        self._wake.set()
+
+    def remove(self, activity: Activity) -> bool:
+        """Stop reporting a worker, unless it is the last one. Return whether others are left."""
+        others = tuple(each for each in self._activities if each is not activity)
+        if others:
+            self._activities = others
+            for report in activity.reports():
+                self._ended.update(handled=report.handled, failed=report.failed)
+        return bool(others)
+
+    def stop(self) -> None:
+        self._stopping.set()
+        self._wake.set()
+        self._thread.join(_LAST_BEAT_TIMEOUT)
+
+    def _run(self) -> None:
+        while True:
+            self._wake.wait(INTERVAL - _MIN_INTERVAL)
+            self._wake.clear()
+            is_last = self._stopping.is_set()
+            try:
+                self._write(self._row(stopped=is_last))
+            except Exception as error:  # If the database is down, the workers log that.
+                logger.debug(
+                    "No heartbeat: %s",
+                    class_name(error),
+                    extra={"event": "presence_unsaid", "receiver": self._name},
+                )
+            if is_last:
+                return
+            self._stopping.wait(_MIN_INTERVAL)
+
+    def _row(self, *, stopped: bool) -> dict[str, Any]:
+        activities = self._activities
+        reports = [report for each in activities for report in each.reports()]
+        return {
+            "seen_at": DatabaseNow(),
+            "stopped_at": DatabaseNow() if stopped else None,
+            "version": django_outbox.__version__,
+            "is_connected": not stopped and any(each.is_connected for each in activities),
+            "problem": _storable(next((each.problem for each in activities if each.problem), "")),
+            "handled": self._ended["handled"] + sum(each.handled for each in reports),
+            "failed": self._ended["failed"] + sum(each.failed for each in reports),
+            "reports": [_as_json(each) for each in reports],
+            # An existing row with this name belongs to an earlier process.
+            **({} if self._has_begun else {"started_at": DatabaseNow()}),
+        }
+
+    def _write(self, row: dict[str, Any]) -> None:
+        # A connection is opened for each heartbeat, so that consumers do not need twice as many. It bypasses
+        # Django's pool, which the handlers may have exhausted and which must not be opened before a fork.
+        connection = connections[self._alias] = own_connection(self._alias)
+        tenants = configured()
+        with closing(connection), tenants.activate(self._tenant) if tenants else nullcontext():
+            processes = ConsumerProcess.objects.using(self._alias)
+            if not processes.filter(name=self._name).update(**row):
+                processes.create(name=self._name, **row)
+        self._has_begun = True
+
+
+def _as_json(report: Report) -> dict[str, Any]:
+    return asdict(replace(report, error=_storable(report.error)))

@@ -1,0 +1,95 @@
+"""What an operator should do about each cause of a failure."""
+
+from __future__ import annotations
+
+from django.utils.functional import Promise
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.causes import Cause
+
+_ADVICE: dict[str, Promise] = {
+    Cause.NO_ROUTE: _(
+        "OUTBOX['ROUTES'] has no route for this topic. Add a route and restart the relays. Pending"
+        " messages are then sent automatically. Dead messages must be requeued."
+    ),
+    Cause.RETURNED: _(
+        "The broker could not route the message, because no queue is bound to its topic. Bind a queue"
+        " (outbox_topology creates the bindings in your settings). Pending messages are then sent"
+        " automatically. Dead messages must be requeued."
+    ),
+    Cause.NO_DESTINATION: _(
+        "The exchange, Kafka topic or task for this message does not exist. Check the publisher's"
+        " options and run outbox_topology. Pending messages are then sent automatically. Dead messages"
+        " must be requeued."
+    ),
+    Cause.ACCESS_REFUSED: _(
+        "The broker user is not allowed to publish to this destination. Grant the permission. Pending"
+        " messages are then sent automatically. Dead messages must be requeued."
+    ),
+    Cause.NACKED: _(
+        "The broker rejected the message, usually because a queue has reached its length limit. Consume"
+        " messages from the queue or raise the limit, then requeue the message."
+    ),
+    Cause.UNCONFIRMED: _(
+        "The broker did not confirm the message in time. Check the broker's disk and memory alarms and"
+        " its load, then requeue the message."
+    ),
+    Cause.TOO_LARGE: _(
+        "The message exceeds the broker's size limit. Raise the limit, or discard the message."
+    ),
+    Cause.ABANDONED: _(
+        "Every relay that claimed this message crashed or lost its lease before it recorded the outcome."
+        " Check the relays' logs for crashes and out-of-memory kills before you requeue the message."
+    ),
+    Cause.UNHANDLED: _(
+        "No consumer handles this topic. Declare a consumer or route the topic elsewhere, then requeue"
+        " any dead messages."
+    ),
+    Cause.RAISED: _(
+        "The handler raised an exception, and the traceback is in the consumer's log. Fix the handler,"
+        " then requeue any dead messages. Consumers that have already processed a message will skip it."
+    ),
+    Cause.HANDLER_REJECTED: _(
+        "The handler rejected the message and gave this reason. If the reason no longer applies, requeue"
+        " the message. Otherwise, discard it."
+    ),
+    Cause.HANDLER_POSTPONED: _(
+        "The handler asked to receive the message again later. No attempt was counted."
+    ),
+    Cause.CRASHED: _(
+        "The consumer's process ended while it handled the message. Check its log for crashes and"
+        " out-of-memory kills before you requeue the message."
+    ),
+    Cause.MALFORMED: _(
+        "The message is not a valid event, so no consumer can read it. Fix the program that sent it, and"
+        " discard the message."
+    ),
+    Cause.INVALID: _(
+        "The payload does not match the consumer's schema. Correct the event type and requeue the"
+        " message, or discard it."
+    ),
+    Cause.UNKNOWN_VERSION: _(
+        "The consumer does not know the message's schema version. Deploy a consumer that does, then"
+        " requeue any dead messages."
+    ),
+    Cause.MISSING_KEY: _(
+        "The consumer lacks the key that the message was encrypted with. Add the key to the consumer's"
+        " keyring and restart the consumer, then requeue any dead messages."
+    ),
+    Cause.KEYS_UNREACHABLE: _(
+        "The consumer cannot load its keyring. Check the key provider and the consumer's credentials."
+        " No attempts are counted, and the consumer resumes automatically."
+    ),
+    Cause.OUTAGE: _(
+        "A service that the handler needs is down. No attempts are counted, and the messages are handled"
+        " when the service is back."
+    ),
+}
+
+
+def advice_for(cause: str) -> str:
+    """Return an explanation and a suggested fix for a stored cause, or "" if the cause is unknown.
+
+    Failures that older versions recorded have no cause.
+    """
+    return str(_ADVICE.get(cause, ""))

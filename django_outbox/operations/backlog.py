@@ -1,0 +1,301 @@
+"""Read the backlog of each destination: deliveries from the database, and queues from the brokers."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from importlib.util import find_spec
+from typing import Any, Final
+
+from django.core.signals import setting_changed
+from django.db import connections
+from django.db.models import BooleanField, Case, Q, QuerySet, When
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import database_for
+from django_outbox.databases.bounded import Group, grouped_parts
+from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
+from django_outbox.logs import class_name
+from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
+from django_outbox.operations import stats as statistics
+from django_outbox.operations.flow import PUBLISHER, QUEUE, ConsumerSeen, FlowRow
+from django_outbox.operations.stats import Count, Stats
+from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
+from django_outbox.publishers.registry import all_brokers
+from django_outbox.routing import CELERY_TASKS
+
+# Deliveries. Three statements read a limited number of rows for each destination.
+
+#: The maximum number of destinations that are shown. SQLite allows 500 parts in one UNION.
+_DESTINATIONS: Final = 400
+#: The maximum number of blocked deliveries that are counted, for all destinations together.
+_BLOCKED: Final = 20_000
+
+
+def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
+    """Return a row for each consumer and publisher whose messages are stored as deliveries."""
+    if database_for(alias).vendor == "mongodb":
+        return []
+    kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+    stored = Destination.objects.using(alias).filter(kind__in=kinds).order_by("kind", "name")
+    destinations = list(stored.values_list("id", "kind", "name")[:_DESTINATIONS])
+    if not destinations:
+        return []
+    deliveries = Delivery.objects.using(alias)
+    own = [deliveries.filter(destination_id=pk) for pk, _, _ in destinations]
+    pending = _by_destination(
+        [_pending(each) for each in own], ("is_due", "was_tried"), "available_at"
+    )
+    dead = _by_destination([_dead(each) for each in own], ("last_cause",), "id")
+    # No index lists the blocked deliveries of one destination.
+    every_blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
+    blocked = _by_destination([every_blocked.values("destination_id", "id")[:_BLOCKED]], (), "id")
+    is_cut = sum(group.number for groups in blocked.values() for group in groups) >= _BLOCKED
+    rows = []
+    for pk, kind, name in destinations:
+        is_capped = sum(group.number for group in pending[pk]) > statistics.COUNTED
+        due = [group for group in pending[pk] if group.key[1]]
+        waiting = [*(group for group in due if not group.key[2]), *blocked[pk]]
+        retrying = [group for group in pending[pk] if group.key[2]]
+        dead_number = sum(group.number for group in dead[pk])
+        rows.append(
+            FlowRow(
+                kind=kind,
+                name=name,
+                transport="database",
+                backlog=_count(waiting, is_capped or (is_cut and bool(pending[pk] or dead[pk]))),
+                oldest=_age(due, stats.taken_at, alias),
+                retrying=_count(retrying, is_capped),
+                dead=_count(dead[pk], dead_number > statistics.COUNTED),
+                dead_cause=dead[pk][0].key[1] if dead[pk] else "",
+                attached=len(stats.relays_alive) if kind == PUBLISHER else None,
+            )
+        )
+    return rows
+
+
+def _pending(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
+    def flag(condition: Q) -> Case:
+        return Case(When(condition, then=True), default=False, output_field=BooleanField())
+
+    # A delivery whose handler is running no longer waits. One that a worker has only prefetched does.
+    rows = deliveries.filter(
+        Q(is_running=False) | Q(lease_expires_at__lte=DatabaseNow()), status=DeliveryStatus.PENDING
+    )
+    rows = rows.order_by("queue", "niceness", "available_at").annotate(
+        is_due=flag(Q(available_at__lte=DatabaseNow())), was_tried=flag(Q(attempts__gt=0))
+    )
+    columns = ("destination_id", "available_at", "is_due", "was_tried")
+    return rows.values(*columns)[: statistics.COUNTED + 1]
+
+
+def _dead(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
+    rows = deliveries.filter(status=DeliveryStatus.DEAD).order_by("-id")
+    return rows.values("destination_id", "last_cause", "id")[: statistics.COUNTED + 1]
+
+
+def _by_destination(
+    parts: Sequence[QuerySet[Any, Any]], by: Sequence[str], oldest: str
+) -> dict[int, list[Group]]:
+    found: dict[int, list[Group]] = defaultdict(list)
+    for group in grouped_parts(connections[parts[0].db], parts, ("destination_id", *by), oldest):
+        found[group.key[0]].append(group)
+    return found
+
+
+def _count(groups: Sequence[Group], is_estimate: bool) -> Count:
+    return Count(sum(group.number for group in groups), is_estimate)
+
+
+def _age(groups: Sequence[Group], now: datetime, alias: str) -> timedelta:
+    oldest = min((as_moment(group.oldest, connections[alias]) for group in groups), default=now)
+    return max(now - oldest, timedelta(0))
+
+
+# Brokers. Each process keeps one connection to each broker that has queues.
+
+#: Seconds to wait for the brokers. It is short because web pages and scrapes wait for it.
+BROKER_TIMEOUT: Final = 2.0
+
+
+@dataclass(slots=True)
+class BrokerReadings:
+    """What the brokers reported about this service's queues."""
+
+    rows: list[FlowRow] = field(default_factory=list)
+    dead_letters: dict[str, int | None] = field(default_factory=dict)
+    problems: dict[str, str] = field(default_factory=dict)
+    """For each broker that was asked, an empty string if it answered, or else the reason."""
+
+
+def read_brokers(consumers: Sequence[ConsumerSeen] = ()) -> BrokerReadings:
+    """Ask all brokers at the same time. The figures of a broker that does not answer in time are None.
+
+    ``consumers`` are the known consumer processes, from which the queues of Celery workers are taken.
+    """
+    readings = BrokerReadings()
+    watched = list(_watched(consumers))
+    answers = [each.ask() for each in watched]
+    wait(answers, BROKER_TIMEOUT)
+    names = Counter[str]()
+    for each, answer in zip(watched, answers, strict=True):
+        depths, readings.problems[each.name] = _depths(each.monitor, answer)
+        for depth in depths:
+            # As in outbox_dead_letters, a name that an earlier broker has gets the alias as a prefix.
+            dead = depth.dead_letter_queue
+            dead = f"{each.name}:{dead}" if dead in readings.dead_letters else dead
+            if dead:
+                readings.dead_letters[dead] = depth.dead
+            if depth.name:
+                name = f"{each.name}:{depth.name}" if names[depth.name] else depth.name
+                names[depth.name] += 1
+                readings.rows.append(_queue_row(name, each.monitor.transport, depth, dead))
+    return readings
+
+
+def _queue_row(name: str, transport: str, depth: QueueDepth, dead_letter_queue: str) -> FlowRow:
+    def count(number: int | None) -> Count | None:
+        return None if number is None else Count(number)
+
+    return FlowRow(
+        kind=QUEUE,
+        name=name,
+        transport=transport,
+        backlog=count(depth.backlog),
+        retrying=count(depth.retrying),
+        dead=count(depth.dead),
+        dead_letter_queue=dead_letter_queue,
+        attached=depth.attached,
+        unknown=depth.problem,
+    )
+
+
+def _depths(
+    monitor: QueueMonitor, answer: Future[Sequence[QueueDepth]]
+) -> tuple[Sequence[QueueDepth], str]:
+    if not answer.done():
+        return monitor.queues, f"no answer within {BROKER_TIMEOUT:g} s"
+    error = answer.exception()
+    if error is None:
+        return answer.result(), ""
+    return monitor.queues, str(error) if isinstance(error, OutboxError) else class_name(error)
+
+
+class _Watched:
+    """Runs a monitor in a background thread, so that a broker that hangs delays nobody for long."""
+
+    def __init__(self, name: str, monitor: QueueMonitor) -> None:
+        self.name, self.monitor = name, monitor
+        self._answer: Future[Sequence[QueueDepth]] | None = None
+        self._lock = threading.Lock()
+
+    def ask(self) -> Future[Sequence[QueueDepth]]:
+        """Start reading the queues, or join the reading that is in progress."""
+        with self._lock:
+            if self._answer is None or self._answer.done():
+                self._answer = Future()
+                threading.Thread(
+                    target=self._read, args=[self._answer], name="outbox monitor", daemon=True
+                ).start()
+            return self._answer
+
+    def close(self) -> None:
+        """Disconnect, as soon as the reading that is in progress has ended."""
+        if self._answer is not None:
+            self._answer.add_done_callback(lambda _: self.monitor.close())
+
+    def _read(self, answer: Future[Sequence[QueueDepth]]) -> None:
+        try:
+            answer.set_result(self.monitor.read())
+        except BaseException as error:  # Without a result, the broker would never be asked again.
+            answer.set_exception(error)
+
+
+_lock = threading.Lock()
+#: The monitors by process id and name. A forked process must not use its parent's connections.
+_monitors: dict[tuple[int, str], _Watched] = {}
+
+
+def _watched(consumers: Sequence[ConsumerSeen]) -> Iterator[_Watched]:
+    on_brokers: set[str] = set()
+    try:
+        for broker in all_brokers():
+            if broker.is_configured and (each := _kept(_name_of(broker), _monitor_of(broker))):
+                on_brokers.update(queue.name for queue in broker.queues())
+                yield each
+    except ImproperlyConfiguredOutbox:
+        pass  # The system checks report it.
+    reports = (report for process in consumers for report in process.reports)
+    of_workers = {each.queue for each in reports if each.transport == "celery"}
+    if CELERY_TASKS in outbox_settings().publishers or (of_workers and find_spec("celery")):
+        from django_outbox.celery.monitor import celery_monitor
+
+        if each := _kept("celery", celery_monitor(of_workers, on_brokers)):
+            yield each
+
+
+def _name_of(broker: Broker) -> str:
+    """Return the alias of the broker's publisher. ``OUTBOX["TOPOLOGY"]`` uses the default one unless it has a URL."""
+    topology = outbox_settings().topology
+    has_url = isinstance(topology, Mapping) and "URL" in topology
+    return broker.alias or ("TOPOLOGY" if has_url else "default")
+
+
+def _monitor_of(broker: Broker) -> QueueMonitor | None:
+    try:
+        return broker.monitor()
+    except ImportError:
+        return _WithoutClient(
+            [QueueDepth(each.name, each.dead_letter_queue) for each in broker.queues()]
+        )
+
+
+@dataclass(slots=True)
+class _WithoutClient:
+    """The monitor of a broker whose client library is missing. All its figures are unknown."""
+
+    queues: list[QueueDepth]
+    transport: str = ""
+
+    def read(self) -> Sequence[QueueDepth]:
+        raise BrokerUnavailable("its client library is not installed on this host")
+
+    def close(self) -> None:
+        pass
+
+
+def _kept(name: str, new: QueueMonitor | None) -> _Watched | None:
+    """Return the monitor that this process already has for these queues, or else start to use the new one."""
+    if new is None or not new.queues:
+        return None
+    key = os.getpid(), name
+    with _lock:
+        known = _monitors.get(key)
+        if known is None or known.monitor.queues != new.queues:
+            if known is not None:
+                known.close()
+            known = _monitors[key] = _Watched(name, new)
+        return known
+
+
+@atexit.register
+def close_monitors() -> None:
+    """Close this process's monitoring connections. They are opened again when next needed."""
+    with _lock:
+        for key in [key for key in _monitors if key[0] == os.getpid()]:
+            _monitors.pop(key).close()
+
+
+def _reset(*, setting: str, **kwargs: Any) -> None:
+    if setting == "OUTBOX":
+        close_monitors()
+
+
+setting_changed.connect(_reset, dispatch_uid="django_outbox.operations.backlog")

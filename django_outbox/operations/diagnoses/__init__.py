@@ -1,0 +1,50 @@
+"""Decide what is wrong, for the dashboard, ``outbox_stats``, the health view, the checks and the metrics.
+
+These front ends only filter and render the result of ``diagnose()``. To detect another problem, write one
+function and add it to ``CONDITIONS`` in publishing.py or consuming.py. Other apps use a ``StatusExtension``.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_outbox.conf import outbox_settings
+from django_outbox.operations.diagnoses import consuming, publishing
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.extensions import extensions
+from django_outbox.operations.stats import Stats
+
+__all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline"]
+
+
+def diagnose(
+    stats: Stats, *, max_age: timedelta | None = None, max_dead: int | None = 0
+) -> list[Diagnosis]:
+    """Return the problems that these statistics show, errors first. This function runs no query.
+
+    :param stats: The result of ``collect_status()``, or of ``collect_stats()`` to leave out the consumers.
+    :param max_age: The limit for all age conditions. The default is ``OUTBOX["ALERT_AGE"]``.
+    :param max_dead: The number of dead messages to tolerate, or None to tolerate any number.
+    """
+    settings = outbox_settings()
+    age = settings.alert_age if max_age is None else max_age
+    limits = Limits(age=age, lag=min(settings.alert_lag, age), dead=max_dead)
+    conditions = [*publishing.CONDITIONS, *consuming.CONDITIONS]
+    conditions += [each.diagnose for each in extensions()]
+    found = [diagnosis for condition in conditions for diagnosis in condition(stats, limits)]
+    return sorted(found, key=lambda each: list(Level).index(each.level))
+
+
+def headline(diagnoses: list[Diagnosis]) -> tuple[Level | None, str]:
+    """Return the worst level, or None if nothing is wrong, and one sentence that sums up the diagnoses."""
+    problems = [each for each in diagnoses if each.level is not Level.INFO]
+    if not problems:
+        if diagnoses:
+            return Level.INFO, diagnoses[0].summary
+        return None, _("Nothing is stuck.")
+    first, more = problems[0], len(problems) - 1
+    others = ngettext("There is %d more problem.", "There are %d more problems.", more) % more
+    return first.level, f"{first.summary} {others}" if more else first.summary

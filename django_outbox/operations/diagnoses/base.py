@@ -1,0 +1,76 @@
+"""The values that describe a problem."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from enum import StrEnum, auto
+from typing import Any, TypeAlias
+
+from django_outbox.operations.selection import Selection
+from django_outbox.operations.stats import Stats
+
+
+class Level(StrEnum):
+    """How urgent a diagnosis is, most urgent first."""
+
+    ERROR = auto()
+    """Messages are not delivered until somebody acts."""
+    WARNING = auto()
+    """Somebody should look, but the problem may pass by itself."""
+    INFO = auto()
+    """Nothing is wrong, but an operator should know, for example that work is paused."""
+
+
+@dataclass(frozen=True, slots=True)
+class Button:
+    """The admin page on which an operator can act on a diagnosis."""
+
+    label: str
+    model: str = "django_outbox.outboxmessage"
+    """The model whose admin has the page. Only users who may view that model see the button."""
+    view: str = "changelist"
+    """The end of the page's URL name, as in ``admin:django_outbox_outboxmessage_changelist``."""
+    args: tuple[Any, ...] = ()
+    query: Mapping[str, str] = field(default_factory=dict)
+    selection: Selection | None = None
+    """The messages to list. It replaces ``query``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """One problem, with what to do about it."""
+
+    code: str
+    """The kind of problem. Programs and alert rules depend on it, so it never changes."""
+    level: Level
+    subject: str
+    """The publisher, queue or consumer that has the problem, or an empty string for the whole outbox."""
+    summary: str
+    """One sentence. The health view is public, so it must not name a host, a message or an error."""
+    advice: str = ""
+    button: Button | None = None
+    details: str = ""
+    """The hosts and errors that ``summary`` leaves out."""
+
+    def as_json(self) -> dict[str, str]:
+        """Return the diagnosis, without its button, as a JSON-serialisable dictionary."""
+        names = ("code", "level", "subject", "summary", "details", "advice")
+        return {name: str(getattr(self, name)) for name in names}
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The thresholds above which a figure is a problem."""
+
+    age: timedelta
+    """How long a message may wait."""
+    lag: timedelta
+    """How long a message may wait for its consumer before that is worth a warning."""
+    dead: int | None
+    """The number of dead messages to tolerate, or None to tolerate any number."""
+
+
+Condition: TypeAlias = Callable[[Stats, Limits], Iterable[Diagnosis]]
+"""A function that detects one kind of problem."""

@@ -1,0 +1,221 @@
+"""The problems of queues, consumers and consumer processes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Final
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
+from django_outbox.operations.flow import CONSUMER, PUBLISHER, QUEUE, ConsumerSeen, FlowRow
+from django_outbox.operations.stats import Count, Stats
+from django_outbox.times import in_words, with_zone
+
+#: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
+_FAILURES: Final = 3
+_WARNING_RATIO, _ERROR_RATIO = 0.1, 0.5
+
+
+def _with_backlog(stats: Stats) -> Iterator[FlowRow]:
+    """Yield the rows that have a backlog of their own and are not paused."""
+    kinds = (QUEUE, CONSUMER, PUBLISHER)
+    return (row for row in stats.flow if row.kind in kinds and not row.queue and not row.paused)
+
+
+def _waiting(row: FlowRow) -> Count:
+    counts = [count for count in (row.backlog, row.retrying) if count]
+    return Count(sum(each.number for each in counts), any(each.is_estimate for each in counts))
+
+
+def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue or consumer to which no process is connected."""
+    for row in _with_backlog(stats):
+        if row.attached != 0 or row.kind == PUBLISHER:
+            continue
+        waiting = _waiting(row)
+        summary = _("No process is consuming '%(name)s', so new messages will wait.")
+        if waiting.number:
+            summary = ngettext(
+                "No process is consuming '%(name)s', and %(number)s message is waiting.",
+                "No process is consuming '%(name)s', and %(number)s messages are waiting.",
+                waiting.number,
+            )
+        advice = _("Start manage.py outbox_consume. No messages are lost.")
+        if row.transport == "celery":
+            advice = _("Start a Celery worker for this queue. No messages are lost.")
+        elif row.kind == QUEUE:
+            advice = _(
+                "Start manage.py outbox_consume or the worker for this queue. No messages are lost."
+            )
+        last = next((each for each in stats.consumers if row.name in each.consumes), None)
+        yield Diagnosis(
+            "no_consumer",
+            Level.ERROR if waiting.number else Level.WARNING,
+            row.name,
+            summary % {"name": row.name, "number": waiting},
+            advice,
+            _processes(),
+            _fate(last) if last else "",
+        )
+
+
+def _fate(process: ConsumerSeen) -> str:
+    sentences = {
+        "killed": _("%(name)s was killed or lost its host, and was last seen at %(time)s."),
+        "stopped": _("%(name)s was stopped at %(time)s."),
+        "disconnected": _("%(name)s is running but is not connected."),
+        "running": _("%(name)s was last seen at %(time)s."),
+    }
+    sentence = sentences[process.state] % {"name": process.name, "time": with_zone(process.seen_at)}
+    return f"{sentence} ({process.problem})" if process.problem else sentence
+
+
+def consumer_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the consumer processes that have disappeared, unless ``no_consumer`` already does."""
+    missing = {
+        each.name: each for row in _with_backlog(stats) if row.attached != 0 for each in row.missing
+    }
+    if missing:
+        summary = ngettext(
+            "%d consumer process has disappeared without shutting down.",
+            "%d consumer processes have disappeared without shutting down.",
+            len(missing),
+        )
+        advice = _("Check for out-of-memory kills and failed hosts, and start replacements.")
+        details = " ".join(
+            last_seen(name, with_zone(each.seen_at)) for name, each in missing.items()
+        )
+        yield Diagnosis(
+            "consumer_missing",
+            Level.WARNING,
+            "",
+            summary % len(missing),
+            advice,
+            _processes(),
+            details,
+        )
+
+
+def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each consumer that lacks a key or whose attempts often fail."""
+    queues = {row.name: row for row in stats.flow if row.kind == QUEUE}
+    reported: set[str] = set()
+    # A queue is reported only for failures that belong to none of its consumers, such as malformed messages.
+    for row in [*(each for each in stats.flow if each.kind == CONSUMER), *queues.values()]:
+        if row.name in reported or (row.kind == QUEUE and f"queue {row.name}" in reported):
+            continue
+        is_pending = row.streak and _waiting(queues.get(row.queue, row)).number
+        if not (row.recently_failed or is_pending):
+            continue
+        ratio = (row.failure_ratio or 0.0) if row.recently_failed >= _FAILURES else 0.0
+        code, level, words = "consumer_failing", Level.ERROR, {"name": row.name}
+        if row.cause in KEY_CAUSES:
+            code = "missing_key"
+            summary = _("'%(name)s' cannot decrypt messages, because a key is missing.") % words
+        elif row.streak >= _FAILURES:
+            summary = _("The last %(number)d attempts of '%(name)s' have all failed.")
+            summary %= {**words, "number": row.streak}
+        elif ratio >= _WARNING_RATIO:
+            level = Level.ERROR if ratio >= _ERROR_RATIO else Level.WARNING
+            summary = _("%(percent)d%% of the attempts of '%(name)s' failed in the last minute.")
+            summary %= {**words, "percent": round(100 * ratio)}
+        else:
+            continue
+        reported |= {f"queue {row.queue}", row.name} if row.kind == CONSUMER else set()
+        yield Diagnosis(
+            code, level, row.name, summary, advice_for(row.cause), _processes(), row.error
+        )
+
+
+def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue or consumer that is served, but whose messages wait too long."""
+    none = timedelta(0)
+    for row in _with_backlog(stats):
+        if row.attached == 0:
+            continue
+        oldest, stuck_for = row.oldest or none, row.without_progress or none
+        # A long handler is normal if nothing waits for it. A broker does not count prefetched messages, though.
+        may_wait = row.backlog is None or row.backlog.number
+        is_stuck = stuck_for > (limits.lag if may_wait else limits.age) and (
+            may_wait or row.kind == QUEUE
+        )
+        if oldest > limits.lag:
+            summary = _("'%(name)s' is falling behind: its messages wait for %(time)s.")
+            summary %= {"name": row.name, "time": in_words(oldest)}
+        elif is_stuck:
+            summary = _("'%(name)s' has made no progress for %(time)s.")
+            summary %= {"name": row.name, "time": in_words(stuck_for)}
+        else:
+            continue
+        advice = _(
+            "Check whether a handler hangs or fails. Otherwise, make it faster or start more consumers."
+        )
+        button = _processes()
+        if row.kind == PUBLISHER:
+            advice = _("Check the publisher's broker. If it is up, start more relays.")
+            button = Button(_("View the relays"), "django_outbox.relayprocess")
+        is_late = max(oldest, stuck_for if may_wait else none) > limits.age
+        level = Level.ERROR if is_late else Level.WARNING
+        yield Diagnosis("consumer_behind", level, row.name, summary, advice, button)
+
+
+def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue whose state the broker refuses to tell."""
+    for row in stats.flow:
+        if row.unknown:
+            yield Diagnosis(
+                "queue_unknown",
+                Level.WARNING,
+                row.name,
+                _("The state of the queue '%s' is unknown.") % row.name,
+                _("Run manage.py outbox_topology, and check the permissions of the broker's user."),
+                details=row.unknown,
+            )
+
+
+def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the messages that consumers no longer retry, on brokers and in the database."""
+    found = [
+        (name, name, Count(number), "") for name, number in stats.dead_letters.items() if number
+    ]
+    found += [
+        (row.name, f"{row.kind}:{row.name}", row.dead, row.dead_cause)
+        for row in stats.flow
+        if row.kind in (CONSUMER, PUBLISHER) and row.dead and row.dead.number
+    ]
+    for name, queue, count, cause in found:
+        if limits.dead is None or count.number <= limits.dead:
+            continue
+        summary = ngettext(
+            "'%(name)s' has %(number)s dead letter.",
+            "'%(name)s' has %(number)s dead letters.",
+            count.number,
+        )
+        yield Diagnosis(
+            "dead_letters",
+            Level.ERROR,
+            name,
+            summary % {"name": name, "number": count},
+            advice_for(cause) or _("Fix the cause, then requeue or discard the dead letters."),
+            Button(_("Requeue or discard"), view="dead_letters", query={"queue": queue}),
+        )
+
+
+def _processes() -> Button:
+    return Button(_("View the processes"), "django_outbox.consumerprocess")
+
+
+#: Diagnoses of the same level appear in this order, which puts causes before their symptoms.
+CONDITIONS: tuple[Condition, ...] = (
+    no_consumer,
+    consumer_failing,
+    consumer_behind,
+    consumer_missing,
+    queue_unknown,
+    dead_letters,
+)

@@ -1,0 +1,239 @@
+"""The problems of the outbox, the relays and the brokers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
+from django_outbox.operations.selection import Selection
+from django_outbox.operations.states import MessageState
+from django_outbox.operations.stats import Count, Stats
+from django_outbox.times import in_words, with_zone
+
+KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
+
+
+def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report that no relay is running, although a route or a ready message needs one."""
+    ready, retrying = stats.counts[MessageState.READY], stats.counts[MessageState.RETRYING]
+    if stats.relays_alive or not (outbox_settings().routes.are_relayed or ready.number):
+        return
+    waiting = Count(ready.number + retrying.number, ready.is_estimate or retrying.is_estimate)
+    summary = _("No relay is running, so new messages will not be sent.")
+    if waiting.number:
+        summary = ngettext(
+            "No relay is running, and %s message is waiting.",
+            "No relay is running, and %s messages are waiting.",
+            waiting.number,
+        ) % str(waiting)
+    details = ""
+    if stats.relays:
+        last = stats.relays[0]
+        details = (
+            _("The relay %(name)s was stopped at %(time)s.")
+            if last.has_stopped
+            else _("The relay %(name)s was killed or lost its host, and was last seen at %(time)s.")
+        ) % {"name": last.name, "time": with_zone(last.seen_at)}
+    yield Diagnosis(
+        "no_relay",
+        Level.ERROR if waiting.number else Level.WARNING,
+        "",
+        summary,
+        _("Start manage.py outbox_relay. No messages are lost."),
+        _relays(),
+        details,
+    )
+
+
+def relay_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the relays that have disappeared while others are still running."""
+    missing = stats.relays_missing
+    if not (missing and stats.relays_alive):
+        return
+    summary = ngettext(
+        "%d relay has disappeared without shutting down.",
+        "%d relays have disappeared without shutting down.",
+        len(missing),
+    )
+    advice = _(
+        "Other relays are still running, and they send the unfinished messages when their leases expire."
+        " Start manage.py outbox_relay to replace the missing ones."
+    )
+    details = " ".join(last_seen(each.name, with_zone(each.seen_at)) for each in missing)
+    yield Diagnosis(
+        "relay_missing", Level.WARNING, "", summary % len(missing), advice, _relays(), details
+    )
+
+
+def last_seen(name: str, time: str) -> str:
+    """Return a sentence about a process that has disappeared."""
+    return _("%(name)s was last seen at %(time)s.") % {"name": name, "time": time}
+
+
+def broker_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each broker for which a relay has opened its circuit breaker."""
+    for alias in stats.broker_down:
+        seen = [r for r in stats.relays_alive if alias in r.open_breakers]
+        reason = next((r.open_breakers[alias] for r in seen if r.open_breakers[alias]), "")
+        since = min((r.open_since[alias] for r in seen if alias in r.open_since), default=None)
+        if since is not None:
+            reason = _("Since %(time)s: %(reason)s") % {"time": with_zone(since), "reason": reason}
+        yield Diagnosis(
+            "broker_down",
+            Level.ERROR,
+            alias,
+            _("The broker of '%s' is not accepting messages.") % alias,
+            _(
+                "Check the broker, its resource alarms and your credentials. You do not need to requeue"
+                " anything: no attempts are counted, and the relays resume automatically."
+            ),
+            _relays(),
+            reason,
+        )
+
+
+def broker_unreachable(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each broker that does not answer an idle relay or this process."""
+    for alias, problem in stats.broker_problems.items():
+        if not problem or alias in stats.broker_down:
+            continue
+        probed = [each.probes[alias] for each in stats.relays_alive if alias in each.probes]
+        if probed and not any(probed):
+            level = Level.WARNING
+            summary = _("The broker of '%s' did not report its queues, so their state is unknown.")
+            advice = _(
+                "The relays reached it at their last check. Check that this host can reach it."
+            )
+        else:
+            level = Level.ERROR
+            summary = _("The broker of '%s' is unreachable.")
+            advice = _(
+                "Check the broker and your credentials. New messages wait in the outbox until it is back."
+            )
+        yield Diagnosis(
+            "broker_unreachable", level, alias, summary % alias, advice, _relays(), problem
+        )
+
+
+def missing_key(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the messages that a consumer inside the relay could not decrypt."""
+    for group in stats.failures:
+        if group.cause in KEY_CAUSES:
+            button = Button(
+                _("View these messages"), selection=Selection(state=group.state, error=group.error)
+            )
+            summary = _("Messages cannot be decrypted, because a key is missing.")
+            advice = advice_for(group.cause)
+            yield Diagnosis("missing_key", Level.ERROR, "", summary, advice, button, group.error)
+            return
+
+
+def dead(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the messages that the relays no longer retry."""
+    count = stats.counts[MessageState.DEAD]
+    if limits.dead is not None and count.number > limits.dead:
+        summary = ngettext(
+            "%s dead message needs attention.", "%s dead messages need attention.", count.number
+        )
+        advice = _("Fix the cause, then requeue or discard the messages.")
+        button = _of_state(MessageState.DEAD, _("Requeue or discard"))
+        yield Diagnosis("dead", Level.ERROR, "", summary % count, advice, button)
+
+
+def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the external requests whose outcome is unknown. This is an error once one is too old."""
+    count, oldest = stats.calls.count, stats.calls.oldest
+    if oldest is None:
+        return
+    summary = ngettext(
+        "%(number)s call to another system has had an unknown outcome for %(time)s.",
+        "%(number)s calls to other systems have no known outcome, the oldest for %(time)s.",
+        count.number,
+    )
+    yield Diagnosis(
+        "calls_unresolved",
+        Level.ERROR if oldest > limits.age else Level.WARNING,
+        "",
+        summary % {"number": count, "time": in_words(oldest)},
+        _(
+            "The call may have taken effect. If it has a look_up function, replay the message. Otherwise,"
+            " check the other system and record the outcome in the admin or with outbox_calls."
+        ),
+        Button(_("View these calls"), "django_outbox.externalcall"),
+    )
+
+
+def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report that a message has been due for longer than the limit."""
+    if stats.oldest_due is None or stats.oldest_due <= limits.age:
+        return
+    times = {"time": in_words(stats.oldest_due), "limit": in_words(limits.age)}
+    summary = _("A message has been due for %(time)s, and the limit is %(limit)s.") % times
+    advice, button = "", _of_state(MessageState.READY, _("View the waiting messages"))
+    if stats.oldest_blocked_by is not None:
+        advice = _("It waits behind a message that failed. Requeue or discard that message.")
+        button = Button(
+            _("View the failed message"), view="change", args=(stats.oldest_blocked_by,)
+        )
+    elif stats.relays_alive and not stats.broker_down:
+        advice = _("The relays do not keep up, or none of them publishes its topic.")
+    yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button)
+
+
+def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the messages that wait for another attempt to publish them."""
+    count = stats.counts[MessageState.RETRYING]
+    if count.number:
+        summary = ngettext(
+            "%s message has failed and is being tried again.",
+            "%s messages have failed and are being tried again.",
+            count.number,
+        )
+        button = _of_state(MessageState.RETRYING, _("View the errors"))
+        yield Diagnosis("retrying", Level.WARNING, "", summary % count, button=button)
+
+
+def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report messages that are blocked while others have failed. Waiting for one in flight is normal."""
+    count = stats.counts[MessageState.BLOCKED]
+    failed = stats.counts[MessageState.RETRYING].number or stats.counts[MessageState.DEAD].number
+    if count.number and failed:
+        summary = ngettext(
+            "%s message waits for an earlier one of its aggregate.",
+            "%s messages wait for an earlier one of their aggregate.",
+            count.number,
+        )
+        advice = _(
+            "Requeue or discard the earliest message of the aggregate. The others then follow."
+        )
+        button = _of_state(MessageState.BLOCKED, _("View the blocked messages"))
+        yield Diagnosis("blocked", Level.WARNING, "", summary % count, advice, button)
+
+
+def _of_state(state: MessageState, label: str) -> Button:
+    return Button(label, selection=Selection(state=state))
+
+
+def _relays() -> Button:
+    return Button(_("View the relays"), "django_outbox.relayprocess")
+
+
+#: Diagnoses of the same level appear in this order, which puts causes before their symptoms.
+CONDITIONS: tuple[Condition, ...] = (
+    no_relay,
+    relay_missing,
+    broker_down,
+    broker_unreachable,
+    missing_key,
+    dead,
+    calls_unresolved,
+    too_old,
+    retrying,
+    blocked,
+)

@@ -1,0 +1,64 @@
+"""The hook through which another app adds figures, diagnoses and metrics to the outbox's status."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from django_outbox.operations.diagnoses import Diagnosis, Limits
+    from django_outbox.operations.stats import Stats
+
+
+@dataclass(frozen=True, slots=True)
+class Gauge:
+    """A Prometheus gauge whose values are read from the statistics."""
+
+    name: str
+    """The name without the prefix ``django_outbox_``."""
+    description: str
+    labels: tuple[str, ...]
+    values: Mapping[tuple[str, ...], float | None]
+    """The value for each combination of label values. A value of None is unknown and is left out."""
+
+
+class StatusExtension:
+    """The base class for additions to the dashboard, ``outbox_stats``, the health view and the metrics.
+
+    Override the methods that you need, and call ``add_extension()`` in the app's ``ready()``.
+    """
+
+    def extend(self, stats: Stats, database: str) -> Stats:
+        """Return a copy of the statistics with more rows in ``flow`` or more values in ``extra``.
+
+        This is the only method that should query the database. Use a fixed number of queries, each of which
+        reads a limited number of rows.
+        """
+        return stats
+
+    def diagnose(self, stats: Stats, limits: Limits) -> Iterable[Diagnosis]:
+        """Return the problems that the statistics show."""
+        return ()
+
+    def gauges(self, stats: Stats) -> Iterable[Gauge]:
+        """Return additional metrics. The rows in ``flow`` and the diagnoses already have metrics."""
+        return ()
+
+
+_extensions: dict[type[StatusExtension], StatusExtension] = {}
+
+
+def add_extension(extension: StatusExtension) -> None:
+    """Register an extension. It replaces an earlier one of the same class."""
+    _extensions[type(extension)] = extension
+
+
+def remove_extension(extension: StatusExtension) -> None:
+    """Unregister an extension."""
+    _extensions.pop(type(extension), None)
+
+
+def extensions() -> tuple[StatusExtension, ...]:
+    """Return the registered extensions."""
+    return tuple(_extensions.values())

@@ -1,0 +1,255 @@
+"""The statistics of everything after the relay: queues, consumers and the processes that run them.
+
+A figure that could not be measured is None, never zero.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import Any, Final, TypeAlias
+
+from django.db import connections
+
+from django_outbox.consumers.activity import Report
+from django_outbox.databases.clock import as_moment
+from django_outbox.models import ConsumerProcess
+from django_outbox.operations.stats import Count, Stats, in_seconds, missing_processes
+
+#: The maximum number of consumer processes that are read, most recently seen first.
+_PROCESSES: Final = 500
+#: A rate is computed over at least this many seconds, so that the first message does not inflate it.
+_SHORTEST_WINDOW: Final = 10.0
+#: The values of ``FlowRow.kind`` that this package creates. An extension can add others.
+QUEUE: Final = "queue"
+CONSUMER: Final = "consumer"
+PUBLISHER: Final = "publisher"
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerSeen:
+    """The status that one consumer process last reported."""
+
+    name: str
+    """The process's ``host:pid``."""
+    started_at: datetime
+    seen_at: datetime
+    is_alive: bool
+    has_stopped: bool
+    """Whether the process shut down. If it is neither alive nor stopped, it was killed or its host is down."""
+    is_connected: bool
+    problem: str
+    handled: int
+    failed: int
+    reports: tuple[Report, ...]
+
+    @property
+    def state(self) -> str:
+        """Return ``running``, ``disconnected``, ``stopped`` or ``killed``."""
+        if self.is_alive:
+            return "running" if self.is_connected else "disconnected"
+        return "stopped" if self.has_stopped else "killed"
+
+    @property
+    def consumes(self) -> list[str]:
+        """Return the names of its queues, and of its consumers that read from the database."""
+        return sorted({each.queue or each.consumer for each in self.reports} - {""})
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the status as a JSON-serialisable dictionary."""
+        return {
+            "name": self.name,
+            "state": self.state,
+            "started_at": self.started_at.isoformat(),
+            "seen_at": self.seen_at.isoformat(),
+            "problem": self.problem,
+            "consumes": self.consumes,
+            "handled": self.handled,
+            "failed": self.failed,
+        }
+
+
+def process_seen(row: Any) -> ConsumerSeen:
+    """Return the status in a ``ConsumerProcess`` that was loaded through ``with_is_alive()``."""
+    connection = connections[row._state.db]
+    return ConsumerSeen(
+        row.name,
+        as_moment(row.started_at, connection),
+        as_moment(row.seen_at, connection),
+        row.is_alive,
+        row.stopped_at is not None,
+        row.is_connected,
+        row.problem,
+        row.handled,
+        row.failed,
+        tuple(map(Report.from_json, row.reports)),
+    )
+
+
+def consumer_processes(alias: str) -> tuple[ConsumerSeen, ...]:
+    """Return the consumer processes of the last day, most recently seen first."""
+    rows = ConsumerProcess.objects.using(alias).with_is_alive().order_by("-seen_at", "name")
+    return tuple(map(process_seen, rows[:_PROCESSES]))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FlowRow:
+    """The figures of one queue, consumer or other destination."""
+
+    kind: str
+    name: str
+    transport: str = ""
+    """For example ``database``, ``rabbitmq``, ``kafka`` or ``celery``."""
+    queue: str = ""
+    """For a consumer of a broker's queue, the name of that queue, whose row has the backlog."""
+    backlog: Count | None = None
+    """The messages that wait to be handled, not counting those that wait for a retry."""
+    oldest: timedelta | None = None
+    """How long the oldest message has waited. Brokers do not report it, so the consumers estimate it."""
+    without_progress: timedelta | None = None
+    """How long the slowest handler has been running, all attempts have failed, or no process has been running."""
+    retrying: Count | None = None
+    dead: Count | None = None
+    dead_letter_queue: str = ""
+    dead_cause: str = ""
+    """The most frequent ``Cause`` of the dead messages, if it is known."""
+    attached: int | None = None
+    """The number of consumers that are connected."""
+    handled_per_minute: float | None = None
+    failed_per_minute: float | None = None
+    recently_failed: int = 0
+    """The number of attempts that failed within the last minute."""
+    streak: int = 0
+    """The highest number of attempts that have failed in a row in one worker, since its last success."""
+    cause: str = ""
+    """The ``Cause`` of the most recent failure."""
+    error: str = field(default="", repr=False)
+    missing: tuple[ConsumerSeen, ...] = ()
+    """The processes that disappeared within the last hour and have not been replaced."""
+    unknown: str = ""
+    """Why the backlog could not be read, although the broker answered."""
+    paused: str = ""
+    """Why this work is paused. Paused work is not reported as late."""
+
+    @property
+    def is_judged_by_progress(self) -> bool:
+        """Return whether ``without_progress`` says more about the wait than ``oldest`` does."""
+        is_waiting = self.backlog is not None and self.backlog.number > 0
+        stuck_for = self.without_progress
+        if stuck_for is None or not is_waiting:
+            return False
+        return self.oldest is None or stuck_for > self.oldest
+
+    @property
+    def failure_ratio(self) -> float | None:
+        """Return the share of last minute's attempts that failed, or None if it is unknown."""
+        if self.handled_per_minute is None or self.failed_per_minute is None:
+            return None
+        attempts = self.handled_per_minute + self.failed_per_minute
+        return self.failed_per_minute / attempts if attempts else 0.0
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the figures as a JSON-serialisable dictionary."""
+        counts = {"backlog": self.backlog, "retrying": self.retrying, "dead": self.dead}
+        return {
+            "kind": self.kind,
+            "name": self.name,
+            "transport": self.transport,
+            "queue": self.queue,
+            **{name: count and count.as_json() for name, count in counts.items()},
+            "oldest_seconds": in_seconds(self.oldest),
+            "without_progress_seconds": in_seconds(self.without_progress),
+            "attached": self.attached,
+            "handled_per_minute": self.handled_per_minute,
+            "failed_per_minute": self.failed_per_minute,
+            "cause": self.cause,
+            "paused": self.paused,
+        }
+
+
+_Reported: TypeAlias = list[tuple[ConsumerSeen, Report]]
+
+
+def with_reports(rows: Iterable[FlowRow], stats: Stats) -> Iterator[FlowRow]:
+    """Add what the consumer processes report to the rows that were read from brokers and the database.
+
+    Each queue is followed by its consumers. A queue or consumer that only a running process knows gets a row
+    whose backlog is unknown.
+    """
+    reported: dict[tuple[str, str], _Reported] = defaultdict(list)
+    for process in stats.consumers:
+        for report in process.reports:
+            key = (QUEUE, report.queue) if report.queue else (CONSUMER, report.consumer)
+            reported[key].append((process, report))
+    rows = list(rows)
+    known = {(row.kind, row.name) for row in rows}
+    for (kind, name), found in sorted(reported.items(), key=lambda each: each[0]):
+        if name and (kind, name) not in known and any(each.is_alive for each, _ in found):
+            rows.append(FlowRow(kind=kind, name=name, transport=found[0][1].transport))
+    for row in rows:
+        if row.kind not in (QUEUE, CONSUMER):
+            yield row
+            continue
+        found = reported[row.kind, row.name]
+        yield _measured(row, found, stats.taken_at)
+        if row.kind == QUEUE:
+            for name in sorted({each.consumer for at, each in found if at.is_alive} - {""}):
+                child = FlowRow(kind=CONSUMER, name=name, transport=row.transport, queue=row.name)
+                own = [each for each in found if each[1].consumer == name]
+                yield _measured(child, own, stats.taken_at)
+
+
+def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
+    processes = list({process.name: process for process, _ in found}.values())
+    reports = [report for process, report in found if process.is_alive]
+    attached = row.attached
+    if attached is None and (processes or row.transport == "database"):
+        attached = sum(each.state == "running" for each in processes)
+    row = replace(row, attached=attached, missing=missing_processes(processes, now))
+    if not reports:
+        # Consumers that send no heartbeat, such as those of another service, have unknown rates.
+        if attached != 0:
+            return row
+        gone = now - processes[0].seen_at if processes else None
+        if row.backlog == Count(0) and row.oldest is None:
+            row = replace(row, oldest=timedelta(0))
+        return replace(row, handled_per_minute=0.0, failed_per_minute=0.0, without_progress=gone)
+    worst = max(reports, key=lambda each: (each.streak, each.recently_failed))
+    handled = sum(_per_minute(each.recently_handled, each) for each in reports)
+    stuck_for = max(each.running_for for each in reports)
+    is_waiting = any(count and count.number for count in (row.backlog, row.retrying))
+    # In an ordered queue, a failing message blocks the others while the worker looks idle.
+    is_blocked = is_waiting and not handled and worst.streak
+    oldest = row.oldest
+    if oldest is None and not is_blocked:
+        oldest = _estimated_wait(row, reports, handled)
+    return replace(
+        row,
+        oldest=oldest,
+        without_progress=timedelta(seconds=max(stuck_for, worst.failing_for if is_blocked else 0)),
+        handled_per_minute=handled,
+        failed_per_minute=sum(_per_minute(each.recently_failed, each) for each in reports),
+        recently_failed=sum(each.recently_failed for each in reports),
+        streak=worst.streak,
+        cause=worst.cause,
+        error=worst.error,
+    )
+
+
+def _per_minute(number: int, report: Report) -> float:
+    return round(60 * number / max(report.window, _SHORTEST_WINDOW), 2)
+
+
+def _estimated_wait(row: FlowRow, reports: Sequence[Report], per_minute: float) -> timedelta | None:
+    """Return how long messages wait in a broker's queue, judging by its consumers."""
+    if waits := [each.wait for each in reports if each.wait is not None]:
+        return timedelta(seconds=max(waits))
+    if row.backlog is None:
+        return None
+    # Little's law: the wait is the length of the queue divided by the rate.
+    seconds = max(each.busy_for for each in reports) if row.backlog.number else 0.0
+    if per_minute:
+        seconds = min(seconds, 60 * row.backlog.number / per_minute)
+    return timedelta(seconds=seconds)

@@ -1,0 +1,207 @@
+# Tests of the alert rules. In each test, the job "billing" has a problem and the job "shop" has none.
+#   promtool test rules outbox-alerts.test.yml
+rule_files: [outbox-alerts.yml]
+evaluation_interval: 15s
+tests:
+  - name: a healthy service does not mask the relays of another
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_relays_alive{job="billing"}'
+        values: 0x40
+      - series: 'django_outbox_relays_alive{job="shop"}'
+        values: 2x40
+      - series: 'django_outbox_relays_missing{job="billing"}'
+        values: 1x40
+      - series: 'django_outbox_relays_missing{job="shop"}'
+        values: 0x40
+      - series: 'django_outbox_oldest_due_seconds{job="billing"}'
+        values: 600x40
+      - series: 'django_outbox_oldest_due_seconds{job="shop"}'
+        values: 1x40
+      - series: 'django_outbox_relay_breakers_open{job="billing", publisher="default"}'
+        values: 1x40
+      - series: 'django_outbox_relay_breakers_open{job="shop", publisher="default"}'
+        values: 0x40
+      - series: 'django_outbox_oldest_unresolved_call_seconds{job="billing"}'
+        values: 600x40
+      - series: 'django_outbox_oldest_unresolved_call_seconds{job="shop"}'
+        values: 0x40
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxNoRelay", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxRelayMissing", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxMessagesWait", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxBrokerDown", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxCallsUnresolved", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
+  - name: a short deployment does not page
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_relays_alive{job="billing"}'
+        values: 1 0 0 0 1x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxNoRelay", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+
+  - name: dead messages
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_messages{job="billing", state="dead"}'
+        values: 3x40
+      - series: 'django_outbox_messages{job="shop", state="dead"}'
+        values: 0x40
+      - series: 'django_outbox_dead_letters{job="billing", queue="ledger.dead"}'
+        values: 3x40
+      - series: 'django_outbox_dead_letters{job="shop", queue="ledger.dead"}'
+        values: 0x40
+      - series: 'django_outbox_flow_dead{job="billing", kind="consumer", name="ledger", transport="database"}'
+        values: 3x40
+      - series: 'django_outbox_flow_dead{job="shop", kind="consumer", name="ledger", transport="database"}'
+        values: 0x40
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxDeadMessages", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxDeadLetters", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxDeadDeliveries", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
+  - name: counters
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_retried_total{job="billing", topic="#", cause="nacked"}'
+        values: 0+5x100
+      - series: 'django_outbox_retried_total{job="shop", topic="#", cause="nacked"}'
+        values: 0x100
+      - series: 'django_outbox_leases_lost_total{job="billing"}'
+        values: 0+1x100
+      - series: 'django_outbox_leases_lost_total{job="shop"}'
+        values: 0x100
+      - series: 'django_outbox_consumed_total{job="billing", consumer="ledger", outcome="failed"}'
+        values: 0+5x100
+      - series: 'django_outbox_consumed_total{job="shop", consumer="ledger", outcome="failed"}'
+        values: 0x100
+      - series: 'django_outbox_consumed_total{job="billing", consumer="ledger", outcome="handled"}'
+        values: 0+5x100
+      - series: 'django_outbox_consumed_total{job="shop", consumer="ledger", outcome="handled"}'
+        values: 0+5000x100
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxAttemptsFail", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxLeasesLost", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxConsumerFails", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
+  - name: problems of consumers fire within 15 seconds
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="no_consumer", level="error", subject="ledger"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="billing", code="consumer_failing", level="error", subject="ledger"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="billing", code="missing_key", level="error", subject="ledger"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="billing", code="consumer_behind", level="warning", subject="ledger"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxNoConsumer", alertstate="firing"})
+        eval_time: 15s
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxConsumerFailing", alertstate="firing"})
+        eval_time: 15s
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxMissingKey", alertstate="firing"})
+        eval_time: 15s
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxConsumerBehind", alertstate="firing"})
+        eval_time: 15s
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxConsumerLate", alertstate="firing"})
+        eval_time: 15s
+        exp_samples: []
+
+  - name: problems that last
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="consumer_behind", level="error", subject="ledger"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="billing", code="consumer_missing", level="warning", subject="ledger"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="billing", code="broker_unreachable", level="error", subject="ledger"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="billing", code="no_consumer", level="warning", subject="ledger"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxConsumerLate", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxConsumerMissing", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxBrokerUnreachable", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxNoConsumer", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+
+  - name: a service cannot read its database
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_database_up{job="billing"}'
+        values: 0x40
+      - series: 'django_outbox_database_up{job="shop"}'
+        values: 1x40
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxUnwatched", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
+  - name: a service stops reporting while another continues
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_database_up{job="billing"}'
+        values: 1 1 stale
+      - series: 'django_outbox_database_up{job="shop"}'
+        values: 1x40
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxUnwatched", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
