@@ -49,6 +49,8 @@ class OutboxSettings:
     )
     routes: Routes = field(default_factory=lambda: Routes((Route("#"),)))
     require_event_types: bool = False
+    seal_responses: bool = False
+    seal_outcomes: bool = False
     max_message_bytes: int = 1024 * 1024
     batch_size: int = 500
     batch_bytes: int = 4 * 1024 * 1024
@@ -385,6 +387,8 @@ _OUTSIDE_TRANSACTION: tuple[Literal["send", "enqueue", "error"], ...] = ("send",
 _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "DATABASE": _alias,
     "REQUIRE_EVENT_TYPES": flag,
+    "SEAL_RESPONSES": flag,
+    "SEAL_OUTCOMES": flag,
     "MAX_MESSAGE_BYTES": _count,
     "BATCH_SIZE": _count,
     "BATCH_BYTES": _count,

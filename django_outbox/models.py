@@ -728,8 +728,8 @@ class StoredResponse(models.Model):
     """The response to an idempotent HTTP request. Only a hash of the idempotency key is stored.
 
     A row without a status code is a reservation: the request counts as in progress until the lease
-    ends. The body and the headers are stored as they were sent, and may contain personal data.
-    Pruning deletes the row after it has expired.
+    ends. The body and the headers may contain personal data. With ``SEAL_RESPONSES``, both are
+    stored encrypted in ``headers``. Pruning deletes the row after it has expired.
     """
 
     id = models.BigAutoField(primary_key=True)

@@ -13,7 +13,15 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.celery import checks as celery
-from django_outbox.checks import databases, deliveries, django_tasks, event_types, settings, tenants
+from django_outbox.checks import (
+    databases,
+    deliveries,
+    django_tasks,
+    event_types,
+    idempotency,
+    settings,
+    tenants,
+)
 from django_outbox.conf import settings_problems
 from django_outbox.kafka import checks as kafka
 from django_outbox.rabbitmq import checks as rabbitmq
@@ -41,6 +49,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     event_types.check_typed_consumers,
     settings.check_topology,
     settings.check_debezium,
+    idempotency.check_sealing,
     celery.check_calls,
     django_tasks.check_task_routes,
     rabbitmq.check_partitions,

@@ -539,7 +539,7 @@ def failure_of(error: BaseException, alias: str) -> Failed:
         case UnknownTenant():
             # It is retried, because this process may not know of a new tenant yet.
             return Failed(Failure.RAISED, f"UnknownTenant: {error}")
-        case UnknownKey():
+        case UnknownKey() if not provider_outage(error):
             reason = f"{class_name(error)}: key {error.kid!r} {error.reason}"
             return Failed(Failure.RAISED, reason, specific_cause=Cause.MISSING_KEY)
         case _ if unreachable := provider_outage(error):

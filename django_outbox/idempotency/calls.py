@@ -17,6 +17,7 @@ from django.db import Error as DatabaseError
 from django.db import IntegrityError, router
 from django.db.models import F, Model, Q, QuerySet
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context
@@ -30,6 +31,7 @@ from django_outbox.exceptions import (
     MessageInProgress,
     OutcomeUnknown,
 )
+from django_outbox.idempotency.sealing import ENCRYPTED, Binding, token_in, verify_key
 from django_outbox.messages import Message
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
 from django_outbox.tenants import current_tenant, scoped_id
@@ -172,6 +174,8 @@ def once_outside(
     :raises CallInProgress: Another worker is making the request.
     :raises OutcomeUnknown: An earlier request has an unknown outcome, and no ``look_up`` was given.
     :raises TypeError: The request took effect, but its outcome is not JSON-serializable.
+    :raises EncryptionError: ``SEAL_OUTCOMES`` is on and the key is unavailable, or the stored
+        outcome cannot be decrypted. No request is made.
     :raises django.db.DatabaseError: The database failed. If this happened after the request took
         effect, the error's message says so.
     """
@@ -224,15 +228,19 @@ class _CallReservation:
             "name": name,
         }
         self.key = idempotency_key(message_id, name)
+        self.binding = Binding.of_outcome(message_id, name)
+        self.encrypts = outbox_settings().seal_outcomes
         self.lease = lease
         self.token = uuid4()
         self.took_effect = False
         """Whether the call is known to have taken effect, though its outcome is not stored."""
 
     def make(self, call: Call, look_up: LookUp | None) -> Any:
+        if self.encrypts:
+            verify_key(self.alias)
         found = self._reserve(can_look_up=look_up is not None)
         if found and found.state == CallState.SUCCEEDED:
-            return _from_stored(found.outcome)
+            return outcome_in(found)
         if found and found.state != CallState.FAILED:  # The outcome is unknown.
             if look_up is None:
                 raise OutcomeUnknown(_TOOK_EFFECT if self.took_effect else "")
@@ -340,7 +348,7 @@ class _CallReservation:
         )
         if (written := _as_json(outcome)) is not None:
             text, read = written
-            for stored in (read, {_AS_TEXT: text}) if _is_plain(read) else ({_AS_TEXT: text},):
+            for stored in self._stored_forms(text, read):
                 error_class = self._store(stored)
                 if error_class is None:
                     return read
@@ -350,6 +358,13 @@ class _CallReservation:
                 )
         self._mark_unknown(error)
         raise error
+
+    def _stored_forms(self, text: str, read: Any) -> list[Any]:
+        """Return the forms in which to try storing an outcome, given as JSON text and parsed."""
+        __traceback_hide__ = True
+        if self.encrypts:
+            return [self.binding.encrypt(text)]
+        return [read, {_AS_TEXT: text}] if _is_plain(read) else [{_AS_TEXT: text}]
 
     def _store(self, outcome: Any) -> type[DatabaseError] | None:
         """Write the outcome. Return None on success, or the class of the database error.
@@ -421,7 +436,8 @@ def _is_plain(value: Any, levels: int = MAX_DEPTH) -> bool:
             return abs(value) < 2**53
         case dict():
             members = [*value, *value.values()]
-            return levels > 0 and [*value] != [_AS_TEXT] and _are_plain(members, levels - 1)
+            is_reserved = [*value] in ([_AS_TEXT], [ENCRYPTED])
+            return levels > 0 and not is_reserved and _are_plain(members, levels - 1)
         case _:
             return levels > 0 and _are_plain(value, levels - 1)
 
@@ -435,7 +451,12 @@ def to_stored(outcome: Any) -> Any:
     return outcome if _is_plain(outcome) else {_AS_TEXT: json.dumps(outcome)}
 
 
-def _from_stored(outcome: Any) -> Any:
+def outcome_in(call: ExternalCall) -> Any:
+    """Return the outcome of a call that has succeeded, whether it is encrypted or not."""
+    __traceback_hide__ = True
+    outcome = call.outcome
+    if token := token_in(outcome):
+        return json.loads(Binding.of_outcome(call.message_id, call.name).decrypt(token))
     is_text = isinstance(outcome, dict) and [*outcome] == [_AS_TEXT]
     return json.loads(outcome[_AS_TEXT]) if is_text else outcome
 
@@ -467,11 +488,14 @@ def resolve(
     said = "said to have taken effect" if took_effect else "said to have had no effect"
     note = f"{said}: {' '.join(reason.split())}" if reason.strip() else said
     # A worker that was presumed dead can still overwrite a call that is resolved as failed.
-    return calls.unresolved().update(
-        state=CallState.SUCCEEDED if took_effect else CallState.FAILED,
-        outcome=to_stored(outcome) if took_effect else None,
-        last_error=note[:255],
-        lease_token=None,
-        lease_expires_at=None,
-        updated_at=DatabaseNow(),
-    )
+    state = CallState.SUCCEEDED if took_effect else CallState.FAILED
+    columns = {**_no_lease(state), "last_error": note[:255]}
+    unresolved = calls.unresolved()
+    if not (took_effect and outbox_settings().seal_outcomes):
+        return unresolved.update(**columns, outcome=to_stored(outcome) if took_effect else None)
+    verify_key(calls.db)
+    text, resolved = json.dumps(outcome, cls=DjangoJSONEncoder), 0
+    for pk, message_id, name in list(unresolved.values_list("pk", "message_id", "name")):
+        encrypted = Binding.of_outcome(message_id, name).encrypt(text)
+        resolved += unresolved.filter(pk=pk).update(**columns, outcome=encrypted)
+    return resolved

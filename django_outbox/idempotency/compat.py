@@ -9,12 +9,17 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from shutil import copyfileobj
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
 from django.conf import settings
 from django.http import HttpRequest, UnreadablePostError
+
+_CHUNK = 64 * 1024
+
+
+class BodyTooLarge(Exception):
+    """The body of a request is larger than the view allows."""
 
 
 def django_request(candidate: object) -> HttpRequest | None:
@@ -48,12 +53,14 @@ def has_read_started(request: HttpRequest) -> bool:
     return bool(getattr(request, "_read_started", False))
 
 
-def seekable_stream(request: Any) -> IO[bytes]:
+def seekable_stream(request: Any, limit: int | None = None) -> IO[bytes]:
     """Return the unread part of the body as a seekable file. The caller must restore its position.
 
     ``request.body`` is not suitable, because it loads the body into memory and is limited by
     ``DATA_UPLOAD_MAX_MEMORY_SIZE``. Under ASGI, the request's stream is already a temporary file.
     Under WSGI, the stream is replaced by a temporary file, and Django still treats it as unread.
+    Copying stops with ``BodyTooLarge`` after ``limit`` bytes, because middleware may have replaced
+    the stream with one that is longer than ``Content-Length`` says.
     """
     __traceback_hide__ = True
     stream: IO[bytes] = request._stream
@@ -70,7 +77,10 @@ def seekable_stream(request: Any) -> IO[bytes]:
 
     request.close = close
     try:
-        copyfileobj(stream, copy)
+        while chunk := stream.read(_CHUNK):
+            if limit is not None and copy.tell() + len(chunk) > limit:
+                raise BodyTooLarge
+            copy.write(chunk)
     except OSError as error:
         raise UnreadablePostError(
             *error.args

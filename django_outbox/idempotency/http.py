@@ -20,6 +20,7 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.http.response import HttpResponseBase
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import (
@@ -36,6 +37,7 @@ from django_outbox.idempotency.identity import (
     identify,
     parse_key,
 )
+from django_outbox.idempotency.sealing import encrypted_response, response_in, verify_key
 from django_outbox.logs import forget_frames
 from django_outbox.models import StoredResponse
 from django_outbox.tenants import current_tenant
@@ -98,13 +100,15 @@ class Reservation:
         if body is None:
             kept -= _BODY_HEADERS
         headers = {name: value for name, value in response.items() if name.lower() in kept}
+        content: dict[str, Any] = {"headers": headers, "body": body}
+        if outbox_settings().seal_responses:
+            content = encrypted_response(self.key_digest, headers, body)
         try:
             stored = self._reserved_row().update(
                 status_code=response.status_code,
-                headers=headers,
-                body=body,
                 lease_token=None,
                 lease_expires_at=None,
+                **content,
             )
         except DatabaseError as error:
             forget_frames(error)
@@ -138,6 +142,8 @@ def reserve(
             f"@idempotent_request cannot store responses in MongoDB ({alias!r}). Pass using=… with"
             " the alias of an SQL database, and write the view's changes to that database too."
         )
+    if outbox_settings().seal_responses:
+        verify_key(alias)
     reservation = Reservation(alias, identity.key_digest, uuid4())
     fresh: dict[str, Any] = {
         "fingerprint": identity.fingerprint,
@@ -198,9 +204,10 @@ _TRY_AGAIN = frozenset({401, 403, 408, 409, 423, 425, 429})
 
 
 def _replay(found: StoredResponse) -> HttpResponse:
-    body = bytes(found.body) if found.body is not None else b""
-    replay = HttpResponse(body, status=found.status_code, headers=found.headers)
-    if "Content-Type" not in found.headers:
+    __traceback_hide__ = True
+    headers, body = response_in(found)
+    replay = HttpResponse(body, status=found.status_code, headers=headers)
+    if "Content-Type" not in headers:
         del replay["Content-Type"]
     replay[REPLAYED] = "true"
     return replay
@@ -234,6 +241,10 @@ class IdempotencyPolicy:
     """The size in bytes of the largest body that is stored. If the body is larger, a retry receives
     only the status and the headers.
     """
+    max_request_body: int | None = 100 * 1024 * 1024
+    """The size in bytes of the largest request body, or None for no limit. A larger request with a
+    key gets a 413 response. The body is copied to a temporary file before the view runs.
+    """
     store_body: bool = True
     """Whether the response body is stored. Set it to false to keep personal data out of the table.
     A retry then receives only the status and the headers.
@@ -257,6 +268,9 @@ class IdempotencyPolicy:
         for option in ("expires", "lease"):
             if getattr(self, option) <= timedelta(0):
                 yield option, "must be a positive timedelta."
+        limit = self.max_request_body
+        if limit is not None and (type(limit) is not int or limit < 0):
+            yield "max_request_body", "must be a number of bytes, or None for no limit."
         if isinstance(self.keep_headers, str):
             yield "keep_headers", 'must be a list of header names, such as ["X-Order-Id"].'
         elif any(name.lower() == "set-cookie" for name in self.keep_headers):
@@ -283,7 +297,8 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
 
     :param view: The view, if the decorator is used without parentheses.
     :param options: Any of ``required``, ``methods``, ``expires``, ``lease``, ``max_body``,
-        ``store_body``, ``keep_headers``, ``scope`` and ``using``. See :class:`IdempotencyPolicy`.
+        ``max_request_body``, ``store_body``, ``keep_headers``, ``scope`` and ``using``. See
+        :class:`IdempotencyPolicy`.
     :returns: The decorated view, or a decorator if only options were given.
     :raises ImproperlyConfiguredOutbox: An option is invalid, or the decorator was put on a class.
     """
@@ -407,7 +422,11 @@ def _answer_once(
         key = parse_key(header)
     except MalformedKey as error:
         return _problem(HTTPStatus.BAD_REQUEST, "malformed", f"The {HEADER} {error}.")
-    identity = identify(request, key, policy.scope(request))
+    try:
+        identity = identify(request, key, policy.scope(request), policy.max_request_body)
+    except compat.BodyTooLarge:
+        detail = f"A request with an {HEADER} can have at most {policy.max_request_body} bytes."
+        return _problem(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "body_too_large", detail)
     reserved = reserve(
         policy.using, identity, request.method or "", lease=policy.lease, expires=policy.expires
     )

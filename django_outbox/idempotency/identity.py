@@ -12,6 +12,7 @@ import hmac
 import json
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
@@ -65,16 +66,24 @@ def parse_key(header: str) -> str:
     return key
 
 
-def identify(request: HttpRequest, key: str, scope: str) -> RequestIdentity:
-    """Compute the digests of a Django or REST framework request without consuming its body."""
+def identify(
+    request: HttpRequest, key: str, scope: str, limit: int | None = None
+) -> RequestIdentity:
+    """Compute the digests of a Django or REST framework request without consuming its body.
+
+    Raise ``compat.BodyTooLarge`` if the body has more than ``limit`` bytes.
+    """
     __traceback_hide__ = True  # The scope may contain credentials.
     plain = compat.django_request(request) or request
+    with suppress(ValueError):  # Django treats an invalid length as an empty body.
+        if limit is not None and int(plain.META.get("CONTENT_LENGTH") or 0) > limit:
+            raise compat.BodyTooLarge
     parts = [scope, plain.method or "", plain.path, key]
     if (tenant := current_tenant()) is not None:
         parts.append(tenant)  # User 7 of one tenant is not user 7 of another.
     fingerprint = hmac.new(key.encode(), digestmod=hashlib.sha256)
     fingerprint.update(_packed([plain.META.get("QUERY_STRING", ""), plain.content_type or ""]))
-    for piece in _content(request, plain):
+    for piece in _content(request, plain, limit):
         fingerprint.update(piece)
     return RequestIdentity(hashlib.sha256(_packed(parts)).hexdigest(), fingerprint.hexdigest())
 
@@ -97,7 +106,7 @@ def _packed(parts: list[str]) -> bytes:
     return json.dumps(parts).encode()
 
 
-def _content(request: Any, plain: HttpRequest) -> Iterator[bytes]:
+def _content(request: Any, plain: HttpRequest, limit: int | None) -> Iterator[bytes]:
     """Yield the bytes that represent the body in the request's digest, without consuming it."""
     __traceback_hide__ = True
     body = compat.cached_body(plain)
@@ -105,7 +114,7 @@ def _content(request: Any, plain: HttpRequest) -> Iterator[bytes]:
     if is_consumed:
         # Middleware or authentication has parsed the body, so the view gets only the result.
         yield from _parsed(request.POST if request is plain else request.data, request.FILES)
-    stream = compat.seekable_stream(plain) if body is None else BytesIO(body)
+    stream = compat.seekable_stream(plain, limit) if body is None else BytesIO(body)
     if stream.closed:
         return
     start = stream.tell()

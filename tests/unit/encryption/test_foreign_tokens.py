@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode
-from pathlib import Path
 
 import pytest
 from cryptography.fernet import Fernet
 
 from django_outbox.encryption.foreign_tokens import foreign_format
+from tests.support.other_libraries import LIBRARIES
 
-VECTORS = json.loads((Path(__file__).parents[2] / "vectors/other_libraries.json").read_text())
+VECTORS = {
+    name: [each for each in library["vectors"] if each.get("stored", "") is not None]
+    for name, library in LIBRARIES.items()
+}
 TOKEN = Fernet(Fernet.generate_key()).encrypt(b"value")
 
 

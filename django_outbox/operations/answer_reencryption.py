@@ -1,0 +1,194 @@
+"""Let ``outbox_keys`` and ``outbox_reencrypt`` process stored HTTP responses and call outcomes.
+
+Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
+setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on.
+"""
+
+from __future__ import annotations
+
+import json
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from django.db.models import Model, Q, TextField
+from django.db.models.functions import Cast
+from django.db.models.lookups import Contains
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import database_for
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.jwe import member_kid
+from django_outbox.encryption.locations import all_rows, databases_with
+from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
+from django_outbox.idempotency.calls import outcome_in
+from django_outbox.idempotency.sealing import (
+    ENCRYPTED,
+    Binding,
+    encrypted_response,
+    response_in,
+    token_in,
+    verify_key,
+)
+from django_outbox.models import CallState, ExternalCall, StoredResponse
+
+#: The number of rows read per query, and decrypted per key in a sample. Responses can be large.
+_CHUNK = 100
+
+
+class _AnswerSource(ABC):
+    """The values of one JSON column, for the key management commands."""
+
+    model: type[Model]
+    column: str
+    #: The rows that have a value.
+    finished: Q
+    marker: str = ENCRYPTED
+
+    def __init__(self) -> None:
+        self.name = f"{self.model._meta.label_lower}.{self.column}"
+        self.columns: Sequence[tuple[type[Model], str]] = [(self.model, self.column)]
+
+    @abstractmethod
+    def is_on(self) -> bool:
+        """Return whether the settings ask for new values to be encrypted."""
+
+    @abstractmethod
+    def read(self, row: Any) -> Any:
+        """Return the row's value, decrypting it if necessary."""
+
+    @abstractmethod
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Return the column values that store the row's value under the primary key."""
+
+    def databases(self) -> Iterable[str]:
+        """Return the aliases of the databases that have the table."""
+        return databases_with(self.model)
+
+    def census(self, using: str) -> Census:
+        """Count the values by key id, without decrypting them."""
+        kids = Counter(kid for _, kid in self._all_kids(using))
+        keyless = kids.pop("", 0)
+        return Census(dict(kids), keyless=keyless)
+
+    def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
+        """Decrypt a sample, and yield each value's key id and whether decryption succeeded."""
+        tried = Counter[str]()
+        for position, (pk, kid) in enumerate(self._all_kids(using)):
+            if position >= _CHUNK and all(tried[each] for each in kids):
+                return
+            if not kid or tried[kid] >= _CHUNK:
+                continue
+            tried[kid] += 1
+            for row in all_rows(self.model, using).filter(pk=pk):
+                try:
+                    self.read(row)
+                except EncryptionError:
+                    yield kid, False
+                else:
+                    yield kid, True
+
+    def remaining(self, task: Task) -> int:
+        """Count the values that do not use the primary key yet."""
+        return sum(kid != keyring().primary.kid for _, kid in self._all_kids(task.using))
+
+    def step(self, task: Task, after: Any) -> Step:
+        """Re-encrypt the next batch."""
+        limit = min(task.limit, _CHUNK)
+        end, batch = self._kids(task.using, after, limit)
+        outdated = [pk for pk, kid in batch if kid != keyring().primary.kid]
+        if not outdated:
+            return Step(end)
+        database = database_for(task.using)
+        rows = all_rows(self.model, task.using).filter(self.finished, pk__in=outdated)
+        if not task.dry_run:
+            verify_key(task.using)
+            rows = rows.select_for_update()
+
+        def encrypt() -> Step:
+            __traceback_hide__ = True
+            changed, failures = 0, list[UnchangedRow]()
+            with database.atomic():
+                for row in rows.order_by("pk"):
+                    try:
+                        columns = self.encrypted(row)
+                    except EncryptionError as error:
+                        failures.append(UnchangedRow(row.pk, str(error)))
+                        continue
+                    changed += 1
+                    if not task.dry_run:
+                        all_rows(self.model, task.using).filter(pk=row.pk).update(**columns)
+            return Step(end, changed, len(outdated) - changed - len(failures), tuple(failures))
+
+        return database.retrying(encrypt)
+
+    def _all_kids(self, using: str) -> Iterator[tuple[Any, str]]:
+        after = None
+        while True:
+            after, batch = self._kids(using, after, _CHUNK)
+            yield from batch
+            if after is None:
+                return
+
+    def _kids(self, using: str, after: Any, limit: int) -> tuple[Any, list[tuple[Any, str]]]:
+        """Return where the next batch starts, and the primary key and key id of each row in this one.
+
+        The key id is empty if the value is damaged, or is plaintext that should be encrypted.
+        """
+        rows = all_rows(self.model, using).filter(self.finished).order_by("pk")
+        is_on = self.is_on()
+        if not is_on:
+            # Omit the leading "$", because MongoDB would interpret the word as a field name.
+            rows = rows.filter(Contains(Cast(self.column, TextField()), ENCRYPTED[1:]))
+        if after is not None:
+            rows = rows.filter(pk__gt=after)
+        batch = list(rows.values_list("pk", self.column)[:limit])
+        tokens = [(pk, token_in(value)) for pk, value in batch]
+        end = batch[-1][0] if len(batch) == limit else None
+        return end, [(pk, _kid_of(token)) for pk, token in tokens if token or is_on]
+
+
+def _kid_of(token: str | None) -> str:
+    with suppress(EncryptionError):
+        return member_kid(token) if token else ""
+    return ""
+
+
+class ResponseSource(_AnswerSource):
+    """The responses that ``@idempotent_request`` has stored."""
+
+    model, column, finished = StoredResponse, "headers", Q(status_code__isnull=False)
+
+    def is_on(self) -> bool:
+        """Return ``SEAL_RESPONSES``."""
+        return outbox_settings().seal_responses
+
+    def read(self, row: Any) -> Any:
+        """Return the headers and the body."""
+        return response_in(row)
+
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Return the new values of ``headers`` and ``body``."""
+        return encrypted_response(row.key_digest, *self.read(row))
+
+
+class OutcomeSource(_AnswerSource):
+    """The outcomes that ``once_outside`` has stored."""
+
+    model, column, finished = ExternalCall, "outcome", Q(state=CallState.SUCCEEDED)
+
+    def is_on(self) -> bool:
+        """Return ``SEAL_OUTCOMES``."""
+        return outbox_settings().seal_outcomes
+
+    def read(self, row: Any) -> Any:
+        """Return the outcome."""
+        return outcome_in(row)
+
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Return the new value of ``outcome``."""
+        binding = Binding.of_outcome(row.message_id, row.name)
+        return {"outcome": binding.encrypt(json.dumps(self.read(row)))}

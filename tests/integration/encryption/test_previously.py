@@ -1,0 +1,210 @@
+"""A field reads what other libraries wrote, and ``outbox_reencrypt`` converts it."""
+
+from __future__ import annotations
+
+from ast import literal_eval
+from io import StringIO
+
+import pytest
+from django.core import checks, serializers
+from django.core.exceptions import FieldError
+from django.core.management import CommandError, call_command
+
+from django_outbox.encryption import EncryptedTextField, Undecryptable, rotation, stored_values
+from django_outbox.encryption.decryptors import EncryptedModelFields, FernetEncryptedFields
+from django_outbox.encryption.exceptions import DecryptionFailed, PlaintextFound
+from tests.conftest import WITH_MONGODB
+from tests.encryptionapp.models import Customer, Everything
+from tests.integration.encryption.conftest import put_stored, stored
+from tests.support.other_libraries import LIBRARIES
+
+pytestmark = pytest.mark.usefixtures("closed_cursors")
+every_database = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+
+DECRYPTORS = {
+    "django-encrypted-model-fields": EncryptedModelFields(),
+    "django-fernet-encrypted-fields": FernetEncryptedFields(),
+}
+SURNAME = "encryptionapp.customer.surname"
+VECTOR = LIBRARIES["django-encrypted-model-fields"]["vectors"][0]
+
+
+class Reversed:
+    def decrypt(self, stored, field):
+        if stored == "rev:bad":
+            raise ValueError("Lovelace")
+        return stored.removeprefix("rev:")[::-1] if stored.startswith("rev:") else None
+
+
+@pytest.fixture(autouse=True)
+def old_settings(settings):
+    for library in DECRYPTORS:
+        for name, value in LIBRARIES[library]["settings"].items():
+            setattr(settings, name, value)
+
+
+@pytest.fixture
+def previously(monkeypatch):
+    def give(model, name, *decryptors):
+        monkeypatch.setattr(model._meta.get_field(name), "previously", decryptors)
+
+    return give
+
+
+@pytest.fixture
+def row(database, previously):
+    row = Customer.objects.create()
+    put_stored(row, "surname", VECTOR["stored"])
+    previously(Customer, "surname", Reversed(), EncryptedModelFields())
+    return row
+
+
+def reencrypt(source=SURNAME, errors=None):
+    call_command("outbox_reencrypt", source, stdout=StringIO(), stderr=errors or StringIO())
+
+
+def check_ids(**options):
+    return {each.id.rpartition(".")[2] for each in checks.run_checks(**options)}
+
+
+@every_database
+@pytest.mark.parametrize("library", DECRYPTORS)
+def test_every_value_of_the_library_is_read_and_converted(database, previously, library, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    expected = []
+    for vector in LIBRARIES[library]["vectors"]:
+        name = vector["field"].removesuffix("Field").lower()
+        row = Everything.objects.create()
+        put_stored(row, name, vector["stored"])
+        previously(Everything, name, DECRYPTORS[library])
+        back = vector.get("library_reads_back")
+        value = literal_eval(back) if back else vector["clear"]
+        expected.append((row.pk, name, Everything._meta.get_field(name).to_python(value)))
+
+    def read():
+        return [(pk, n, getattr(Everything.objects.get(pk=pk), n)) for pk, n, _ in expected]
+
+    assert read() == expected
+    reencrypt("encryptionapp.everything")
+    for _, name, _ in expected:
+        previously(Everything, name)
+    assert read() == expected
+
+
+@every_database
+def test_lookups_are_refused_until_they_are_right(row, previously):
+    name = VECTOR["clear"]
+    for rows in (
+        Customer.objects.filter(surname=name),
+        Customer.objects.filter(surname__iexact=name),
+        Customer.objects.exclude(surname__in=[name]),
+    ):
+        with pytest.raises(FieldError, match="previously"):
+            list(rows)
+    assert Customer.objects.filter(surname__isnull=False).count() == 1
+    reencrypt()
+    previously(Customer, "surname")
+    assert Customer.objects.get(surname=name) == row
+
+
+def test_a_write_during_the_conversion_is_not_overwritten(row, monkeypatch):
+    write = rotation.FieldSource._write
+
+    def after_the_application(*arguments):
+        Customer.objects.update(surname="newer")
+        return write(*arguments)
+
+    monkeypatch.setattr(rotation.FieldSource, "_write", after_the_application)
+    reencrypt()
+    assert Customer.objects.get().surname == "newer"
+
+
+def test_saving_converts_the_value(row):
+    Customer.objects.get().save()
+    assert "|ob1." in stored(row, "surname")
+    assert Customer.objects.get().surname == VECTOR["clear"]
+
+
+@pytest.mark.parametrize("text", ["rev:bad", "plain", VECTOR["stored"][:-8] + "AAAAAAA="])
+def test_a_value_that_no_decryptor_reads_is_never_the_value(row, rings, text):
+    put_stored(row, "surname", text)
+    with pytest.raises(DecryptionFailed) as raised:
+        Customer.objects.get()
+    assert (raised.value.place, raised.value.pk) == (SURNAME, row.pk)
+    assert "Lovelace" not in str(raised.value)
+    with pytest.raises(CommandError):
+        reencrypt()
+    rings(ON_ERROR="sentinel")
+    read = Customer.objects.get()
+    assert isinstance(read.surname, Undecryptable)
+    read.save()
+    assert stored(row, "surname") == text
+
+
+def test_plaintext_may_be_allowed_beside_the_old_values(row, rings):
+    rings(ALLOW_PLAINTEXT=[SURNAME])
+    for text in ("plain", "rev:adA"):
+        put_stored(Customer.objects.create(), "surname", text)
+    reencrypt()
+    rings()
+    surnames = Customer.objects.order_by("pk").values_list("surname", flat=True)
+    assert list(surnames) == [VECTOR["clear"], "plain", "Ada"]
+
+
+@pytest.mark.parametrize("allowed", [[], [SURNAME]])
+@pytest.mark.parametrize(
+    ("text", "clear"), [(VECTOR["stored"], VECTOR["clear"]), ("rev:adA", "Ada")]
+)
+def test_a_dump_has_no_plaintext_and_can_be_loaded(row, rings, allowed, text, clear):
+    rings(ALLOW_PLAINTEXT=allowed)
+    put_stored(row, "surname", text)
+    with stored_values():
+        dump = serializers.serialize("json", Customer.objects.all())
+        assert clear not in dump
+        next(serializers.deserialize("json", dump)).save()
+    assert Customer.objects.get().surname == clear
+
+
+def test_old_keys_of_the_libraries_are_tried(settings):
+    field = EncryptedTextField()
+    secret, salts, key = settings.SECRET_KEY, settings.SALT_KEY, settings.FIELD_ENCRYPTION_KEY
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "newer", [secret]
+    settings.FIELD_ENCRYPTION_KEY = ["A" * 43 + "=", key]
+    given = [EncryptedModelFields(key), FernetEncryptedFields(secret, salts[0])]
+    for (library, by_settings), by_arguments in zip(DECRYPTORS.items(), given, strict=True):
+        vector = LIBRARIES[library]["vectors"][0]
+        for decryptor in (by_settings, by_arguments):
+            assert decryptor.decrypt(vector["stored"], field) == vector["clear"]
+
+
+def test_checks_follow_the_move(row, previously, settings):
+    models = {"tags": [checks.Tags.models]}
+    database = {"tags": [checks.Tags.database], "databases": ["default"]}
+    assert check_ids(**models) == {"W060"}
+    assert "E062" not in check_ids(**database)
+    previously(Customer, "surname")
+    assert "E062" in check_ids(**database)
+    with pytest.raises(PlaintextFound):
+        Customer.objects.get()
+    previously(Customer, "tax_id", EncryptedModelFields())
+    settings.FIELD_ENCRYPTION_KEY = "too short"
+    assert check_ids(**models) == {"W060", "W061", "E060"}
+    with pytest.raises(FieldError):
+        Customer.objects.create(tax_id="1")
+
+
+@pytest.mark.parametrize("wrong", [EncryptedModelFields(), [EncryptedModelFields], ["key"]])
+def test_the_option_must_be_a_list_of_decryptors(database, wrong):
+    with pytest.raises(TypeError, match="previously"):
+        EncryptedTextField(previously=wrong)
+
+
+def test_the_commands_output_cannot_control_the_terminal(database, monkeypatch):
+    pk = "a\n\x1b[2J\u202e"
+    result = rotation.Result(left=1, failures={pk: str(DecryptionFailed("damaged", pk=pk))})
+    monkeypatch.setattr(rotation, "reencrypt", lambda *arguments: result)
+    errors = StringIO()
+    with pytest.raises(CommandError):
+        reencrypt(errors=errors)
+    assert all(line.isprintable() and "[2J" in line for line in errors.getvalue().splitlines())
+    assert errors.getvalue()
