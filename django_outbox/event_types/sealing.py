@@ -113,7 +113,6 @@ def open_members(
     :raises KeyDestroyed: If a field's key was destroyed.
     """
     __traceback_hide__ = True
-    exported = topic_keys(topic)
     secrets = None if ring is None else subject_keys.secret_reader()
     are_open = True
     for member in members:
@@ -125,13 +124,12 @@ def open_members(
                 "a field that must be encrypted is in plaintext.", place=member.shown
             )
         try:
-            clear = open_member(
+            clear = _open_with_topic_keys(
                 sealed[WRAPPER],
                 keyring=ring,
                 topic=topic,
                 message_id=message_id,
                 pointer=member.pointer,
-                topic_keys=exported,
                 subject_secrets=secrets,
             )
         except SubjectErased:
@@ -153,6 +151,19 @@ def open_members(
                 "the decrypted field is not valid JSON.", place=member.shown
             ) from None
     return are_open
+
+
+def _open_with_topic_keys(token: str, *, topic: str, **options: Any) -> str:
+    """Call ``open_member()`` with the topic's exported keys, reloading them if the key is unknown."""
+    __traceback_hide__ = True
+    exported = topic_keys(topic)
+    try:
+        return open_member(token, topic=topic, topic_keys=exported, **options)
+    except UnknownKey as error:
+        latest = topic_keys(topic, error.kid)
+        if latest == exported:
+            raise
+    return open_member(token, topic=topic, topic_keys=latest, **options)
 
 
 def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
