@@ -501,8 +501,10 @@ def _recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> dict[Encryp
     found = {}
     for field in encrypted_fields():
         before = None if field.has_given_context else recorded(field)
-        if isinstance(before, EncryptedField) and before.seal_context != field.seal_context:
-            found[field] = before.seal_context
+        # A hand-written migration may not record the context.
+        context = before.seal_context if isinstance(before, EncryptedField) else ""
+        if context and context != field.seal_context:
+            found[field] = context
     return found
 
 

@@ -89,5 +89,5 @@ def _has_foreign_values(field: EncryptedField, alias: str) -> bool:
     # A pending migration may create the table or the column.
     with suppress(Error), transaction.atomic(using=alias):
         sample = rotation.FieldSource(field).stored(alias, sample=True)
-        return any(map(foreign_format, map(str, sample)))
+        return any(map(foreign_format, sample))
     return False

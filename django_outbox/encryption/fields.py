@@ -463,11 +463,7 @@ class EncryptedField(models.Field):
             return None
         __traceback_hide__ = True
         if type(value) is not str:
-            value = (
-                bytes(value).decode("latin-1")
-                if isinstance(value, memoryview | bytes)
-                else str(value)
-            )
+            value = column_text(value)
         wrapped = None
         if self.subject is not None:
             value, wrapped = subject_fields.split_selected(value)
@@ -645,6 +641,12 @@ class EncryptedField(models.Field):
         if isinstance(value, Undecryptable) and not carries_stored():
             return MASK
         return value.raw if isinstance(value, StoredValue) else super().value_to_string(obj)
+
+
+def column_text(value: object) -> str:
+    """Return a column's value as text. Until its migration has run, the column may have another type."""
+    __traceback_hide__ = True
+    return bytes(value).decode("latin-1") if isinstance(value, memoryview | bytes) else str(value)
 
 
 def encrypted_fields() -> Iterator[EncryptedField]:

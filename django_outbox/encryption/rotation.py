@@ -48,7 +48,7 @@ from django_outbox.encryption.exceptions import (
     StillInUse,
     UnknownKey,
 )
-from django_outbox.encryption.fields import EncryptedField, encrypted_fields
+from django_outbox.encryption.fields import EncryptedField, column_text, encrypted_fields
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.keyrings import KID_LENGTH, Key, KeyState
 from django_outbox.encryption.locations import all_rows, database_identity, databases_with
@@ -443,12 +443,12 @@ class FieldSource:
             rows = all_rows(self.field.model, using).values_list("pk", self._stored)
             # NULL is skipped here: filtering a sparse column would make the database scan the table.
             ends = chain(rows.order_by("pk")[:_SAMPLE], rows.order_by("-pk")[:_SAMPLE])
-            yield from (raw for _, raw in ends if raw is not None)
+            yield from (column_text(raw) for _, raw in ends if raw is not None)
             return
         after: Any = None
         rows = self._rows(using).values_list("pk", self._stored)
         while batch := _batch(rows, after, 2000):
-            yield from (raw for _, raw in batch)
+            yield from (column_text(raw) for _, raw in batch)
             after = batch[-1][0]
 
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:

@@ -274,7 +274,7 @@ def test_a_second_key_is_added_while_the_service_runs(database, settings, tmp_pa
     assert handled(received())["customer"] == PERSON
     following = Keyring.of("default", [Key.of("2026b", os.urandom(32))])
     file.write_text(f"{EXPORTED}\n{json.dumps(exported_jwk(following, TOPIC))}\n")
-    assert "2026b" in repr(handled(received(following)))
+    assert handled(received(following))["customer"] == PERSON
     reload_keyrings()
     assert (
         handled(received(following)) == handled(received()) == {"number": "A-1", "customer": PERSON}
