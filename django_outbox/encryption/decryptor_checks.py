@@ -15,6 +15,7 @@ from django_outbox.encryption.decryptors import FernetDecryptor
 from django_outbox.encryption.exceptions import EncryptionSettingsError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.foreign_tokens import foreign_format
+from django_outbox.encryption.locations import is_configured
 from django_outbox.encryption.queries import label_of
 
 
@@ -79,7 +80,7 @@ def check_unconverted(
         )
         for field in encrypted_fields()
         if field.blind_index and not field.previously and field.seal_context.lower() not in allowed
-        for alias in databases
+        for alias in filter(is_configured, databases)
         if _has_foreign_values(field, alias)
     ]
 

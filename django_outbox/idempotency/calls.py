@@ -454,7 +454,7 @@ def to_stored(outcome: Any) -> Any:
 def outcome_in(call: ExternalCall) -> Any:
     """Return the outcome of a call that has succeeded, whether it is encrypted or not."""
     __traceback_hide__ = True
-    outcome = call.outcome
+    outcome: Any = call.outcome
     if token := token_in(outcome):
         return json.loads(Binding.of_outcome(call.message_id, call.name).decrypt(token))
     is_text = isinstance(outcome, dict) and [*outcome] == [_AS_TEXT]

@@ -83,7 +83,14 @@ class VendorService(ABC):
             return given() if callable(given) else given
         pid = os.getpid()
         if pid not in self._clients:
-            self._clients[pid] = self.connect()
+            try:
+                self._clients[pid] = self.connect()
+            except TypeError as error:
+                # The text of a TypeError names arguments, not their values.
+                raise KeyringError(
+                    f'needs {type(self).__name__}, whose options in OUTBOX_ENCRYPTION["KMS"] are'
+                    f" wrong: {error}."
+                ) from None
         return self._clients[pid]
 
     def checked(self, name: str) -> str:

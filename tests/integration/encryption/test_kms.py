@@ -281,6 +281,12 @@ def test_wrong_settings_are_reported(settings, encryption):
     assert len(conf.settings_problems()) == 1
 
 
+def test_a_misspelt_option_is_named(restart):
+    restart(NAME_SPACE="shop")
+    with pytest.raises(CommandError, match="name_space"):
+        keys("generate", "--wrap", "shop")
+
+
 def test_a_missing_client_names_the_extra(settings, monkeypatch):
     monkeypatch.setitem(sys.modules, "hvac", None)
     settings.OUTBOX_ENCRYPTION = {"KMS": {"default": {"BACKEND": f"{servers.KMS}.VaultTransit"}}}
