@@ -8,6 +8,7 @@ import threading
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from math import inf
 from select import select
 from time import monotonic
@@ -91,6 +92,10 @@ class Dispatcher:
             each.total_seconds() for each in self._settings.poll_interval
         )
         self._name = f"{socket.gethostname()}:{os.getpid()}"
+        self.is_draining = False
+        """Whether the workers are to end once nothing is due."""
+        self._postponed: dict[int, float] = {}
+        """When each delivery was first postponed while draining."""
         self._turn = threading.Lock()
         self._are_stored = False
         self._least_used = 0.0
@@ -127,6 +132,17 @@ class Dispatcher:
             return self._claim(limit, [name for name in self.consumers if name not in skip])
         finally:
             self._turn.release()
+
+    def postponement(self, delivery: ClaimedDelivery, delay: timedelta) -> timedelta:
+        """Return for how long to postpone a delivery whose handler has asked for this delay.
+
+        While draining, a repeated postponement is lengthened, because short ones could keep the drain from ending.
+        """
+        if not self.is_draining:
+            return delay
+        now = monotonic()
+        since = now - self._postponed.setdefault(delivery.id, now)
+        return max(delay, timedelta(seconds=1 + 2 * since)) if since else delay
 
     def ring(self) -> None:
         """Make the next thread look for work at once. Any thread may call this."""

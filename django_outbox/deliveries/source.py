@@ -30,7 +30,7 @@ from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 
-__all__ = ["DatabaseSource", "Running", "running_delivery"]
+__all__ = ["DatabaseSource", "running_delivery"]
 
 #: Deliveries that have not started this many seconds after their claim are released to other workers.
 LONGEST_HOLD: Final = 0.5
@@ -61,22 +61,13 @@ class _Held:
     was_called: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Running:
-    """The delivery whose handler this thread is running."""
-
-    delivery: ClaimedDelivery
-    claimed: float
-    """The monotonic time just before its claim."""
+_running: ContextVar[ClaimedDelivery | None] = ContextVar("django_outbox_delivery", default=None)
 
 
-_running: ContextVar[Running | None] = ContextVar("django_outbox_delivery", default=None)
-
-
-def running_delivery(message: Message) -> Running | None:
+def running_delivery(message: Message) -> ClaimedDelivery | None:
     """Return the delivery for which this thread is handling the message, or None if there is none."""
     running = _running.get()
-    own = running and running.delivery.message
+    own = running and running.message
     return running if own and own.id == message.id else None
 
 
@@ -206,7 +197,7 @@ class DatabaseSource(Source):
         for each in held:
             if each.state is not _State.LOST:
                 each.state, each.was_called = _State.RUNNING, True
-        _running.set(Running(held[0].delivery, claim.began) if claim and len(held) == 1 else None)
+        _running.set(held[0].delivery if len(held) == 1 else None)
 
     def record_duration(self, seconds: float, messages: int) -> None:
         """Note the handler's time, which decides the size of the next claim and whose turn it is."""
@@ -271,8 +262,11 @@ class DatabaseSource(Source):
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
         """Make the delivery due again after the delay. Its successors stay blocked."""
+        delivery = item.handle.delivery
+        if failures == delivery.failures:
+            delay = self._dispatcher.postponement(delivery, delay)
         with self._errors_as_outages():
-            self._store.retry(item.handle.delivery, delay, failures, item.reason, item.cause)
+            self._store.retry(delivery, delay, failures, item.reason, item.cause)
         self._settled(item.handle, blocks=True)
 
     def dead_letter(self, item: Incoming, reason: str) -> None:

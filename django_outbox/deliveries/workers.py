@@ -122,8 +122,14 @@ class DeliveryWorkers(Workers):
 
     def run(self, stop: Stop) -> None:
         """Handle deliveries until ``stop`` is set."""
+        self._dispatcher.is_draining = False
         with closing(self._dispatcher):
             self._run([*self.workers, *self._spare], stop, until_empty=False)
+
+    def run_due(self, stop: Stop) -> int:
+        """Handle the deliveries that are due, and return their number."""
+        self._dispatcher.is_draining = True
+        return super().run_due(stop)
 
     @contextmanager
     def _around_thread(self) -> Iterator[None]:

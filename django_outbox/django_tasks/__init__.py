@@ -31,8 +31,12 @@ from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
 
 __all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic"]
 
-#: The publishers that use no broker: the local publisher, and the one that replaces it in tests.
-_NO_BROKER = (LOCAL_PUBLISHER, "django_outbox.publishers.locmem.LocMemPublisher")
+#: The publishers that use no broker, including the one that replaces them in tests.
+_NO_BROKER = (
+    LOCAL_PUBLISHER,
+    "django_outbox.publishers.database.DatabasePublisher",
+    "django_outbox.publishers.locmem.LocMemPublisher",
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -55,7 +59,7 @@ class OutboxBackend(BaseTaskBackend):
 
     @property
     def supports_priority(self) -> bool:  # type: ignore[override] # an attribute elsewhere
-        """Return whether any queue's tasks are run by a relay. Brokers ignore task priorities."""
+        """Return whether any queue's tasks are run without a broker. Brokers ignore task priorities."""
         try:
             settings = outbox_settings()
         except ImproperlyConfiguredOutbox:
@@ -65,8 +69,9 @@ class OutboxBackend(BaseTaskBackend):
             for queue in self.queues or [DEFAULT_TASK_QUEUE_NAME]
         )
         return any(
-            route.kind is Kind.EVENT and settings.publishers[route.publisher].backend in _NO_BROKER
+            route.kind is Kind.EVENT and settings.publishers[alias].backend in _NO_BROKER
             for route in filter(None, routes)
+            for alias in route.publishers
         )
 
     @property

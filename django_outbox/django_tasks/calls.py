@@ -1,7 +1,7 @@
 """Enqueuing Django tasks as messages, running them in a consumer, and reading their results.
 
 The arguments are stored only in the message. The rest of the result is stored in a ``TaskRun`` row,
-which is created at the first attempt. By default, a task runs in the same transaction that writes
+which is created by the first attempt. By default, a task runs in the same transaction that writes
 its inbox row and its result.
 """
 
@@ -12,7 +12,7 @@ import os
 import socket
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
@@ -22,11 +22,20 @@ from django.tasks import signals, task_backends
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.inbox import failure_of, process
+from django_outbox.consumers.inbox import (
+    InboxCache,
+    failure_of,
+    handling,
+    inbox_for,
+    inbox_name,
+    inbox_row,
+    process,
+)
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import (
     Consumer,
@@ -37,6 +46,14 @@ from django_outbox.consumers.registry import (
 )
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.source import running_delivery
+from django_outbox.django_tasks.deliveries import (
+    UNKNOWN_WORKER,
+    delivery_of,
+    first_run,
+    store_success,
+)
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -68,7 +85,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 #: The name of the consumer that runs tasks.
-CONSUMER: Final = "django-tasks"
+CONSUMER: Final = TASK_CONSUMER
 
 
 def enqueue_task(
@@ -126,12 +143,16 @@ def find_result(result_id: str) -> TaskResult[..., Any]:
     # A tenant must not read another tenant's arguments and results from a shared outbox.
     if message is None or (tenant and message.headers.get(TENANT_HEADER, tenant) != tenant):
         raise TaskResultDoesNotExist(result_id)
+    # The delivery is read first. If the task ends between the two queries, the run then has the result.
+    delivery = delivery_of(message_id)
     run = TaskRun.objects.using(_alias()).filter(message_id=message_id).first()
-    status = _status(message, run)
+    status = _status(message, run, getattr(delivery, "task_status", None))
+    run = run or first_run(delivery, message_id)
     result = _result(message_id, message.topic, message.payload, message.created_at, run, status)
     has_said_why = run is not None and run.status != TaskResultStatus.RUNNING
-    if status == TaskResultStatus.FAILED and message.last_error and not has_said_why:
-        result.errors.append(TaskError(**_given_up(message.last_error)))
+    reason = (delivery and delivery.last_error) or message.last_error
+    if status == TaskResultStatus.FAILED and reason and not has_said_why:
+        result.errors.append(TaskError(**_given_up(reason)))
     return result
 
 
@@ -140,8 +161,10 @@ def _alias() -> str:
     return alias_for(ProcessedMessage)
 
 
-def _status(message: OutboxMessage, run: TaskRun | None) -> TaskResultStatus:
-    """Return the task's status, based on both its message and its ``TaskRun``.
+def _status(
+    message: OutboxMessage, run: TaskRun | None, of_delivery: str | None
+) -> TaskResultStatus:
+    """Return the task's status, based on its message, its ``TaskRun`` and its delivery's ``task_status``.
 
     If a relay runs the task, a final failure is recorded on the message. If a consumer receives the
     task from a broker, the failure is recorded on the ``TaskRun``.
@@ -151,6 +174,8 @@ def _status(message: OutboxMessage, run: TaskRun | None) -> TaskResultStatus:
         return TaskResultStatus.SUCCESSFUL
     if message.status in (Status.DEAD, Status.DISCARDED):
         return TaskResultStatus.FAILED
+    if of_delivery:
+        return TaskResultStatus(of_delivery)
     is_requeued = message.status == Status.PENDING and run and run.status == TaskResultStatus.FAILED
     return TaskResultStatus.READY if run is None or is_requeued else TaskResultStatus(run.status)
 
@@ -194,6 +219,9 @@ def _task(payload: Any) -> Task[..., Any]:
             " so decorate that function with @task."
         )
     run_after = payload["run_after"] and datetime.fromisoformat(payload["run_after"])
+    options = (payload.get("priority"), payload["queue_name"], run_after, payload["backend"])
+    if options == (task.priority, task.queue_name, task.run_after, task.backend):
+        return task  # using() is slow, because it validates the task again.
     # If the route was changed to a broker after the task was enqueued, ignore the priority.
     has_priority = task_backends[payload["backend"]].supports_priority
     return task.using(
@@ -225,7 +253,7 @@ def _opened(value: Any, topic: str, message_id: UUID, name: str) -> Any:
     )
 
 
-# Running tasks in a worker, which is a relay with the local publisher or a broker's receiver.
+# Running tasks in a worker, which is outbox_consume or a relay with the local publisher.
 
 
 def register_consumer() -> None:
@@ -241,17 +269,77 @@ def register_consumer() -> None:
                 mode=Mode.SEEN,
                 open=False,
                 on_dead_letter=give_up,
+                keeps_inbox=True,
             )
         )
 
 
-def run_task(message: Message) -> None:
-    """Run the task that the message names, and store its result."""
+def run_task(message: Message) -> Processed:
+    """Run the task that the message names, unless it has already run, and store its result."""
     __traceback_hide__ = True
     _require_key_provider(message)
-    run = _begin(message)
-    if run is None:
-        return
+    with handling(CONSUMER, message):
+        if _is_recorded_by_delivery(message):
+            return _run(message, _unsaved_run(message))
+        name, inbox = inbox_name(consumer_named(CONSUMER)), inbox_for(_alias(), Mode.SEEN)
+        if inbox.contains(name, message):
+            return Processed.DUPLICATE
+        run = _begin(message)
+        processed = Processed.DUPLICATE if run is None else _run(message, run)
+        if run is None or not _is_atomic(message) or isinstance(inbox, InboxCache):
+            inbox.add(name, inbox_row(message))
+        return processed
+
+
+def _is_recorded_by_delivery(message: Message) -> bool:
+    """Return whether this is a first attempt that can write its ``TaskRun`` together with its result."""
+    delivery = running_delivery(message)
+    if delivery is None or delivery.was_attempted or _alias() != outbox_alias():
+        return False
+    # An old message may be the replay of a task that has succeeded and whose inbox row has been pruned.
+    kept, created = outbox_settings().retention.processed, message.created_at
+    is_recent = kept is None or (created is not None and datetime.now(UTC) - created < kept)
+    return is_recent and _is_atomic(message)
+
+
+def _is_atomic(message: Message) -> bool:
+    """Return False for a ``@non_atomic`` task, and for one that cannot be imported."""
+    try:
+        function = import_string(message.payload["task"]).func
+    except Exception:  # The attempt stores the error.
+        return False
+    return not getattr(function, "django_outbox_non_atomic", False)
+
+
+def _unsaved_run(message: Message) -> TaskRun:
+    now = timezone.now()
+    return TaskRun(
+        message_id=message.id,
+        status=TaskResultStatus.RUNNING,
+        started_at=now,
+        last_attempted_at=now,
+        worker_ids=[_worker_id()],
+    )
+
+
+def _stored_run(message: Message, worker: str = "") -> TaskRun | None:
+    """Return the task's run. If only its delivery has recorded the first attempt, store that first."""
+    runs = TaskRun.objects.using(_alias()).filter(message_id=message.id)
+    if (run := runs.first()) is not None:
+        return run
+    if (run := first_run(delivery_of(message.id), message.id, worker)) is None:
+        return None
+    database_for(runs.db).insert_missing([run])
+    return runs.first()
+
+
+def _worker_id() -> str:
+    return f"{socket.gethostname()}:{os.getpid()}"
+
+
+def _run(message: Message, run: TaskRun) -> Processed:
+    """Make one attempt, store its outcome, and raise the task's exception again."""
+    __traceback_hide__ = True
     error: BaseException | None = None
     try:
         is_finished = _attempt(message, run)
@@ -261,6 +349,8 @@ def run_task(message: Message) -> None:
         error, failed = raised, failure_of(raised, _alias())
         is_finished = is_about_erased(raised) or _is_given_up(message, failed)
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
+            if run.pk is None:
+                run = _stored_run(message, _worker_id()) or run
             _note_error(run, raised, failed, is_final=is_finished)
     # Send the signal outside the except block. Otherwise, Django's signal receiver would log the
     # exception's text, which may contain personal data.
@@ -268,6 +358,7 @@ def run_task(message: Message) -> None:
         _send_task_finished(message, run)
     if error is not None:
         raise error
+    return Processed.HANDLED if is_finished else Processed.DUPLICATE
 
 
 def _require_key_provider(message: Message) -> None:
@@ -289,10 +380,8 @@ def give_up(message: Message, reason: str) -> None:
     """Mark the task as failed when its message is dead-lettered, unless it has already finished."""
     __traceback_hide__ = True
     with suppress(DatabaseError, UnknownTenant), in_tenant_of(message):
-        ended = (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
-        runs = TaskRun.objects.using(_alias()).exclude(status__in=ended)
-        run = runs.filter(message_id=message.id).first()
-        if run is None:
+        run = _stored_run(message, UNKNOWN_WORKER)
+        if run is None or run.status in (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED):
             return
         if (
             run.status == TaskResultStatus.RUNNING
@@ -313,8 +402,11 @@ def _given_up(reason: str) -> dict[str, str]:
 def _begin(message: Message) -> TaskRun | None:
     """Commit the status ``RUNNING`` and return the run, or None if the task already succeeded."""
     runs = TaskRun.objects.using(_alias())
-    worker = f"{socket.gethostname()}:{os.getpid()}"
-    run = runs.filter(message_id=message.id).first()
+    worker, delivery = _worker_id(), running_delivery(message)
+    if delivery is not None and delivery.was_interrupted:
+        run = _stored_run(message, UNKNOWN_WORKER)
+    else:
+        run = runs.filter(message_id=message.id).first()
     if run is None:
         now: Any = DatabaseNow()
         run = TaskRun(message_id=message.id, started_at=now, last_attempted_at=now)
@@ -349,6 +441,7 @@ def _attempt(message: Message, run: TaskRun) -> bool:
             consumer_named(CONSUMER),
             mode=Mode.TRANSACTIONAL,
             handler=lambda _: _succeed(message, run, _call(result)),
+            keeps_inbox=False,
         )
         processed = process(in_transaction, message)
         if processed is Processed.ERASED:
@@ -375,12 +468,17 @@ def _call(result: TaskResult[..., Any]) -> Any:
 def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
     __traceback_hide__ = True
     value: Any = {"return_value": normalize_json(returned)}
-    json_text(message.topic, value)  # Raises for values that a database would reject.
+    text = json_text(message.topic, value)  # Raises for values that a database would reject.
     if is_wrapper(message.payload["arguments"]):
         value = _sealed(value, message.topic, message.id, "return_value", _alias())
-    now: Any = DatabaseNow()
+        text = json.dumps(value)
+    delivery = running_delivery(message) if run.pk is None else None
+    now: Any = DatabaseNow() if delivery is None else timezone.now()
     run.status, run.finished_at, run.return_value = TaskResultStatus.SUCCESSFUL, now, value
-    run.save(update_fields=["status", "finished_at", "return_value"])
+    if delivery is None:
+        run.save(update_fields=["status", "finished_at", "return_value"])
+    else:
+        store_success(database_for(_alias()), delivery.id, run.worker_ids[0], text)
 
 
 def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:
@@ -407,9 +505,9 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
 def _is_given_up(message: Message, failed: Failed) -> bool:
     """Return whether a relay ran the task and will not retry it.
 
-    For tasks that come from a broker, the receiver calls ``give_up`` instead.
+    For tasks that come from a broker or a delivery, the worker calls ``give_up`` instead.
     """
-    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE):
+    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE) or running_delivery(message):
         return False
     with suppress(DatabaseError):
         messages = OutboxMessage.objects.using(outbox_alias())

@@ -18,6 +18,7 @@ if django.VERSION < (6, 0):
     # The environments of tox with newer versions run them.
     collect_ignore = [
         "tasks.py",
+        "test_deliveries.py",
         "test_isolation.py",
         "test_kafka.py",
         "test_keys.py",

@@ -1,0 +1,92 @@
+"""What the delivery of a task knows about its result.
+
+On the database transport, the delivery records that the task's first attempt is running. The ``TaskRun`` row is
+therefore written only when that attempt ends, and a task that succeeds at once needs one transaction.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import lru_cache
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import Case, CharField, Q, Value, When
+from django.tasks.base import TaskResultStatus
+
+from django_outbox.databases import Database, outbox_alias
+from django_outbox.databases.clock import DatabaseNow, sql_of_now
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
+
+#: Stands in ``worker_ids`` for a worker that died before it could store its id.
+UNKNOWN_WORKER = "unknown"
+
+_SUCCEED = """
+INSERT INTO {runs} (message_id, status, started_at, last_attempted_at, finished_at, worker_ids, errors, return_value)
+SELECT message_id, 'SUCCESSFUL', coalesce(started_at, {now}), {last_attempted}, {now}, {json}, '[]', {json}
+FROM {deliveries} AS delivery WHERE id = %s
+"""
+_CHANGED = ("status", "last_attempted_at", "finished_at", "return_value")
+
+
+def delivery_of(message_id: UUID) -> Delivery | None:
+    """Return the task's delivery, annotated with ``task_status``, or None if it has none.
+
+    ``task_status`` is None if the delivery is done, because only the ``TaskRun`` knows how the task ended.
+    """
+    alias = outbox_alias()
+    if connections[alias].vendor == "mongodb":
+        return None
+    status = Case(
+        When(status=DeliveryStatus.DONE, then=None),
+        When(status__in=[DeliveryStatus.DEAD, DeliveryStatus.DISCARDED], then=Value("FAILED")),
+        When(Q(is_running=True, lease_expires_at__gt=DatabaseNow()), then=Value("RUNNING")),
+        default=Value("READY"),
+        output_field=CharField(),
+    )
+    rows = Delivery.objects.using(alias).filter(
+        message_id=message_id,
+        destination__kind=DestinationKind.CONSUMER,
+        destination__name=TASK_CONSUMER,
+    )
+    return rows.annotate(task_status=status).first()
+
+
+def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> TaskRun | None:
+    """Return an unsaved run for the delivery's first attempt, or None if there has been none."""
+    if delivery is None or delivery.started_at is None:
+        return None
+    return TaskRun(
+        message_id=message_id,
+        status=TaskResultStatus.RUNNING,
+        started_at=delivery.started_at,
+        last_attempted_at=delivery.last_attempted_at or delivery.started_at,
+        worker_ids=[worker or delivery.leased_by],
+    )
+
+
+def store_success(database: Database, delivery_id: int, worker: str, return_value: str) -> None:
+    """Write the result of a first attempt in the open transaction. ``return_value`` is JSON text."""
+    with database.connection.cursor() as cursor:
+        cursor.execute(_statement(database), [json.dumps([worker]), return_value, delivery_id])
+
+
+@lru_cache(maxsize=64)
+def _statement(database: Database) -> str:
+    now, params = sql_of_now(database.connection)
+    assert not params  # noqa: S101 - the clock is a plain SQL function on every database
+    # A run exists if a relay or a broker's worker attempted the task before its route was changed.
+    if database.vendor == "mysql":
+        changes = ", ".join(f"{column} = VALUES({column})" for column in _CHANGED)
+        on_conflict = f"ON DUPLICATE KEY UPDATE {changes}"
+    else:
+        changes = ", ".join(f"{column} = excluded.{column}" for column in _CHANGED)
+        on_conflict = f"ON CONFLICT (message_id) DO UPDATE SET {changes}"
+    return (_SUCCEED + on_conflict).format(
+        runs=database.quote(TaskRun._meta.db_table),
+        deliveries=database.quote(Delivery._meta.db_table),
+        now=now,
+        last_attempted=f"coalesce(delivery.last_attempted_at, {now})",
+        json="%s::jsonb" if database.vendor == "postgresql" else "%s",
+    )

@@ -1,0 +1,182 @@
+"""Django tasks over the database transport."""
+
+from datetime import timedelta
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.tasks import signals, task
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+
+from django_outbox import Cancellation, KeyOutcome, Replace, cancel
+from django_outbox.databases.claims import Lease
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.dispatch import Pace
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.django_tasks import enqueue_with_key
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, TaskRun
+from django_outbox.relay.loop import Relay
+from tests.conftest import EVERY_DATABASE
+from tests.support.deliveries import SETTINGS, booked, consume, make_due, running
+from tests.support.threads import elsewhere, wait_until
+
+from . import tasks
+from .tasks import FAILED, READY, RUNNING, SUCCESSFUL
+
+on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+
+
+@task
+def statuses(*ids):
+    """Return the statuses of tasks, and of this one, as another connection sees them."""
+    own = str(Delivery.objects.running().get().message_id)
+    backend = statuses.get_backend()
+    read = elsewhere(lambda: [backend.get_result(each) for each in (own, *ids)])
+    return [(str(each.status), each.attempts) for each in read.result()]
+
+
+@pytest.fixture(autouse=True)
+def transport(project, outbox_settings, monkeypatch):
+    outbox_settings(
+        **SETTINGS, CONSUMERS={"MAX_ATTEMPTS": 2, "BACKOFF_BASE": 10**6, "BACKOFF_CAP": 10**6}
+    )
+    monkeypatch.setattr(Pace, "rows", 10)
+    store_consumers()
+
+
+def refreshed(result):
+    result.refresh()
+    return result
+
+
+def crash():
+    """Leave the first delivery as a worker does that is killed by it."""
+    Relay().drain()
+    store = store_for()
+    [lane] = store.survey("consumer", ["django-tasks"]).lanes
+    store.start(store.claim(lane, 1, 10**6, Lease.new(timedelta(0), "killed")))
+
+
+@on_every_database
+@pytest.mark.parametrize("seal", [False, True])
+def test_a_task_stores_its_result(project, seal):
+    project(SEAL=seal)
+    result = tasks.book.enqueue("ledger", amount=7)
+    consume()
+    assert (refreshed(result).status, result.return_value, result.attempts) == (SUCCESSFUL, 1, 1)
+    assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
+    assert (booked(), result.errors) == ([7], [])
+    assert ("$jwe" in TaskRun.objects.get().return_value) is seal
+
+
+def test_a_task_costs_one_transaction_and_one_inbox_row():
+    for amount in range(5):
+        tasks.book.enqueue("ledger", amount)
+    Relay().drain()
+    with CaptureQueriesContext(connection) as queries:
+        call_command("outbox_consume", "--once")
+    statements = [each["sql"] for each in queries]
+    assert statements.count("COMMIT") == 5
+    assert sum(ProcessedMessage._meta.db_table in each for each in statements) == 5
+    assert sum(TaskRun._meta.db_table in each for each in statements) == 5
+
+
+def test_a_claimed_task_is_ready_until_it_starts():
+    later = tasks.book.using(run_after=timezone.now() + timedelta(hours=1)).enqueue("ledger")
+    first = statuses.enqueue(later.id)
+    Relay().drain()
+    OutboxMessage.objects.update(available_at=timezone.now() - timedelta(seconds=1))
+    consume()
+    assert refreshed(first).return_value == [[RUNNING, 1], [READY, 0]]
+    assert refreshed(later).status == SUCCESSFUL
+
+
+@on_every_database
+def test_tasks_run_by_priority_across_the_selected_queues():
+    for amount, priority, queue in [(1, -5, "a"), (2, 0, "a"), (3, 9, "b"), (4, 50, "c")]:
+        tasks.book.using(priority=priority, queue_name=queue).enqueue("ledger", amount)
+    tasks.book.using(run_after=timezone.now() + timedelta(hours=1)).enqueue("ledger", 5)
+    consume("--no-tasks")
+    assert booked() == []
+    consume("--tasks", "a", "b")
+    assert booked() == [3, 2, 1]
+    consume()
+    assert booked() == [3, 2, 1, 4]
+
+
+def test_an_unknown_queue_is_refused(settings):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["default", "mail"]}}
+    with pytest.raises(CommandError, match="'mial'"):
+        consume("--tasks", "mial")
+
+
+@on_every_database
+def test_a_failing_task_is_ready_then_failed_and_ready_again_after_a_requeue():
+    finished = []
+
+    def note(task_result, **kwargs):
+        finished.append(task_result.status)
+
+    signals.task_finished.connect(note)
+    result = tasks.book_and_fail.enqueue("ledger")
+    consume()
+    assert (refreshed(result).status, result.attempts, len(result.errors)) == (READY, 1, 1)
+    make_due()
+    consume()
+    assert (refreshed(result).status, result.attempts) == (FAILED, 2)
+    assert [each.exception_class for each in result.errors] == [tasks.Refused] * 2
+    assert (finished, booked()) == ([FAILED], [])
+    changes.requeue(Delivery.objects.using("default"))
+    assert refreshed(result).status == READY
+
+
+def test_a_crash_counts_as_an_attempt():
+    result = tasks.describe.enqueue("k")
+    crash()
+    assert (refreshed(result).status, result.attempts) == (READY, 1)
+    consume()
+    assert (refreshed(result).return_value["attempt"], result.attempts) == (2, 2)
+
+
+def test_a_task_whose_only_attempt_crashed_has_failed(outbox_settings):
+    outbox_settings(CONSUMERS={"MAX_ATTEMPTS": 1})
+    result = tasks.book.enqueue("ledger")
+    crash()
+    consume()
+    assert (refreshed(result).status, result.attempts, len(result.errors)) == (FAILED, 1, 1)
+    assert result.finished_at is not None
+    assert booked() == []
+
+
+def test_a_non_atomic_task_runs_without_a_transaction_and_only_once():
+    result = tasks.charge.enqueue("ledger")
+    consume()
+    changes.reset(Delivery.objects.using("default"))
+    consume()
+    assert (refreshed(result).return_value, booked()) == (False, [0])
+    assert ProcessedMessage.objects.count() == 1
+
+
+def test_a_task_that_is_fanned_out_can_be_replaced_and_cancelled():
+    first = enqueue_with_key(tasks.book, Replace("k"), "ledger", 1).result
+    Relay().drain()
+    second = enqueue_with_key(tasks.book, Replace("k"), "ledger", 2)
+    third = tasks.book.enqueue("ledger", 3)
+    Relay().drain()
+    with transaction.atomic():
+        assert cancel(third.id) is Cancellation.CANCELLED
+    consume()
+    assert (second.outcome, booked()) == (KeyOutcome.REPLACED, [2])
+    assert (refreshed(first).status, refreshed(third).status) == (FAILED, FAILED)
+    assert cancel(second.result.id) is Cancellation.TOO_LATE
+
+
+def test_a_relay_for_tasks_runs_the_deliveries_that_it_creates():
+    tasks.book.enqueue("ledger", 1)
+    call_command("outbox_relay", "--tasks", "--once")
+    assert booked() == [1]
+    with running("--tasks", command="outbox_relay"):
+        tasks.book.enqueue("ledger", 2)
+        wait_until(lambda: booked() == [1, 2], "the task has run")
