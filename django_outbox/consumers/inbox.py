@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial, reduce
 from operator import or_
-from typing import cast
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 from django.core.cache import BaseCache, caches
@@ -117,7 +116,8 @@ def process(declared: Consumer, message: Message) -> Processed:
     """
     row = inbox_row(message)
     if declared.keeps_inbox:
-        return cast("Processed", declared.handler(message))
+        returned = declared.handler(message)
+        return returned if isinstance(returned, Processed) else Processed.HANDLED
     if declared.mode is Mode.SEEN:
         return _process_seen(declared, message, row)
     database = database_for(inbox_alias(declared))

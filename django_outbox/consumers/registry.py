@@ -91,7 +91,7 @@ class Consumer:
     keeps_inbox: bool = False
     """Whether the handler skips duplicates and writes the inbox row itself, as that of Django tasks does.
 
-    The handler must then return a ``Processed``.
+    The handler can then return a ``Processed``, for example to report a duplicate.
     """
     event_classes: tuple[type[Any], ...] = ()
     """If there are any, the handler gets each message as a ``TypedMessage`` of one of these classes."""
