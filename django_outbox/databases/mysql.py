@@ -15,7 +15,7 @@ from dataclasses import replace
 from hashlib import blake2b
 from math import ceil
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, cast
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django.db import DatabaseError, Error, IntegrityError, connections
 from django.db.backends.utils import CursorWrapper
@@ -398,6 +398,25 @@ class MySQL(Database):
             cursor.execute("SELECT @@GLOBAL.read_only")
             # The value is a number. From MariaDB 12 it is a word, and several words mean "on".
             return cursor.fetchone()[0] not in (0, "OFF")
+
+    def is_same_as(self, alias: str) -> bool:
+        # The settings cannot tell, because a proxy or a second host name has another address. Only
+        # sessions of the same server see each other's named locks.
+        other = connections[alias]
+        if other.vendor != self.vendor:
+            return False
+        key = f"django_outbox.{uuid4().hex}"
+        try:
+            with self.connection.cursor() as ours, other.cursor() as theirs:
+                ours.execute("SELECT DATABASE(), GET_LOCK(%s, 0)", [key])
+                try:
+                    theirs.execute("SELECT DATABASE(), IS_USED_LOCK(%s) IS NOT NULL", [key])
+                    return tuple(ours.fetchone()) == tuple(theirs.fetchone())
+                finally:
+                    self._release(key)
+        except Error:
+            # A relay has to start while a database is down. Proxies usually keep the name.
+            return bool(self.connection.settings_dict["NAME"] == other.settings_dict["NAME"])
 
     def problems(self) -> list[tuple[str, str]]:
         found = super().problems()

@@ -11,6 +11,8 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import database_for
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
+from tests.support.aliases import set_up
+from tests.support.proxy import TcpProxy
 from tests.testapp.models import Invoice
 
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
@@ -45,3 +47,13 @@ def test_the_inbox_stays_in_the_handlers_transaction(database, alias, settings, 
             Relay(database_for(alias)).drain()
     assert not errors
     assert Invoice.objects.count() == 1
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_mysql_is_recognised_under_another_address(database):
+    host = database.connection.settings_dict["HOST"]
+    port = int(database.connection.settings_dict["PORT"] or 3306)
+    with TcpProxy(host, port) as proxy, set_up(HOST="127.0.0.1", PORT=proxy.port):
+        assert database_for("mysql").is_same_as("default")
+    with set_up(NAME="information_schema"):
+        assert not database_for("mysql").is_same_as("default")
