@@ -24,6 +24,9 @@ CHUNK = 1_000
 #: The maximum number of characters of a discard reason that are stored in ``last_error``.
 REASON_LENGTH = 500
 
+#: A postponed message without an aggregate has no attempts. Unlike a scheduled message, it has been claimed.
+_POSTPONED = Q(~Q(leased_by=""), status=Status.PENDING, attempts=0, available_at__gt=DatabaseNow())
+
 #: The messages that an operation is applied to.
 Messages: TypeAlias = OutboxMessageQuerySet | Search
 #: A callback that is called after each chunk with the number of messages inspected so far.
@@ -42,7 +45,7 @@ class Changed:
 
 
 def requeue(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None) -> Changed:
-    """Make the dead and retrying messages among ``messages`` due immediately.
+    """Make the dead, retrying and postponed messages among ``messages`` due immediately.
 
     Dead messages become pending again, and their attempt count is reset. Retrying messages keep
     their attempt count and their position within their aggregate. ``last_error`` is not cleared, so
@@ -135,6 +138,7 @@ def _requeue(rows: OutboxMessageQuerySet) -> int:
     waiting = rows.retrying().update(
         available_at=Least(F("available_at"), DatabaseNow()), unroutable_since=time_again
     )
+    waiting += rows.relayed().not_leased().filter(_POSTPONED).update(available_at=DatabaseNow())
     # Relays claim the messages with the earliest due time first. Setting the due time to the
     # creation time puts a message ahead of the later messages of its aggregate.
     due_again = Case(When(aggregate_id="", then=DatabaseNow()), default=F("created_at"))
@@ -241,7 +245,7 @@ _UNPUBLISHED = (Status.DEAD, Status.PENDING)
 REQUEUE = Action(
     "requeue",
     requeue,
-    Q(status=Status.DEAD) | Q(status=Status.PENDING, attempts__gt=0),
+    Q(status=Status.DEAD) | Q(status=Status.PENDING, attempts__gt=0) | _POSTPONED,
     _UNPUBLISHED,
     is_for_tried=True,
 )

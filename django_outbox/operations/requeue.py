@@ -26,8 +26,8 @@ def requeue(
 ) -> Requeued:
     """Make dead and retrying messages due immediately, as the ``outbox_requeue`` command does.
 
-    Dead messages become pending again, and their attempt count is reset. Retrying messages keep
-    their attempt count. All other messages are skipped.
+    Dead messages become pending again, and their attempt count is reset. Retrying and postponed
+    messages keep their attempt count. All other messages are skipped.
 
     :param messages: A queryset of ``OutboxMessage`` objects.
     :param chunk: The number of messages to change per transaction.

@@ -243,7 +243,9 @@ class Selection:
             return [IndexRows(messages.filter(index_tag__in=stored_tags(self.index_tags)))]
         if Status.PUBLISHED in statuses:
             return []
-        return [
+        # A postponed message may have no attempts. It is then among those that are not due yet.
+        later = replace(self, state=MessageState.SCHEDULED)._pending(messages)
+        return [later] * (is_tried and Status.PENDING in statuses) + [
             self._pending(messages, is_tried=is_tried)
             if status is Status.PENDING
             # ``published_at IS NULL`` is redundant, but lets the index return the rows in id order.

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import io
 from datetime import timedelta
 
 import pytest
-from django.db import InterfaceError, connections
+from django.core.management import call_command
+from django.db import InterfaceError, connections, transaction
 from django.utils import timezone
 
+from django_outbox import enqueue
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import PostponeMessage
@@ -110,6 +113,20 @@ def test_a_handler_postpones_for_as_long_as_it_asks_without_an_attempt(database)
     relay(3)
     assert states() == [(Status.PENDING, 0)]
     assert OutboxMessage.objects.get().available_at > timezone.now() + timedelta(days=1)
+
+
+def test_requeue_makes_a_postponed_message_due_but_no_scheduled_one(database):
+    def work(message):
+        raise PostponeMessage(timedelta(days=2), "the period is not open")
+
+    declare("ledger", "invoice.*", work)
+    enqueue_numbered(database, 1)
+    relay()
+    postponed = OutboxMessage.objects.get()
+    with transaction.atomic():
+        enqueue("invoice.issued", {}, delay=timedelta(days=2))
+    call_command("outbox_requeue", "--all", "--status", "pending", stdout=io.StringIO())
+    assert OutboxMessage.objects.due().get() == postponed
 
 
 def test_a_drain_ends_although_postponed_messages_are_due_again(database, outbox_settings):
