@@ -12,7 +12,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from time import monotonic
 from typing import Any
 
@@ -69,6 +69,7 @@ _DELIVERY_STATUSES = {
     "discarded": DeliveryStatus.DISCARDED,
     "dead": DeliveryStatus.DEAD,
 }
+_MILLISECOND = timedelta(milliseconds=1)
 _NONE = Q(pk__in=())
 _INBOX = (ProcessedMessage, ExternalCall, StoredResponse, TaskRun)
 
@@ -370,7 +371,9 @@ def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]
             first = _first_values(rows.due, rows.resumes_at, 1)
             if not first:
                 return True
-            rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": first[0]}))
+            # SQLite compares times as text, and stores fewer digits than a parameter has.
+            start = first[0] - _MILLISECOND if isinstance(first[0], datetime) else first[0]
+            rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": start}))
         gone, may_find_more = _delete_chunk(rows, chunk)
         counts[rows.name] += gone
         if gone == 0 or not may_find_more:

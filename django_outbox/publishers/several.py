@@ -47,7 +47,7 @@ class SeveralPublishers(InProcessPublisher):
         receipts = []
         for message in messages:
             missing = Receipt(message.id, Outcome.FAILED, "a publisher gave no receipt")
-            receipts.append(combined([each.get(message.id, missing) for each in by_id]))
+            receipts.append(_common_receipt([each.get(message.id, missing) for each in by_id]))
         return receipts
 
     def _create_forwarded(self, messages: Sequence[Message]) -> list[Receipt]:
@@ -62,7 +62,19 @@ class SeveralPublishers(InProcessPublisher):
         return [Receipt(message.id, Outcome.CONFIRMED) for message in messages]
 
 
-def combined(receipts: Sequence[Receipt]) -> Receipt:
+def combine(name: str, publishers: Mapping[str, Publisher]) -> Publisher:
+    """Return the publisher for a route that names these publishers, which are given by alias.
+
+    An object that has several aliases gets each message once. ``Outbox.drain()`` uses one for all aliases.
+    """
+    distinct: dict[str, Publisher] = {}
+    for alias, publisher in publishers.items():
+        if not any(publisher is each for each in distinct.values()):
+            distinct[alias] = publisher
+    return SeveralPublishers(name, distinct) if len(distinct) > 1 else distinct.popitem()[1]
+
+
+def _common_receipt(receipts: Sequence[Receipt]) -> Receipt:
     """Return the receipt for a message, given the receipts of all publishers of its route.
 
     The message is unroutable only if every publisher says so. Otherwise it is confirmed if all publishers that

@@ -34,7 +34,7 @@ from django_outbox.policies import UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
-from django_outbox.publishers.several import SeveralPublishers
+from django_outbox.publishers.several import combine
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, Watcher
@@ -115,7 +115,7 @@ class Relay:
         for route in routes.routes:
             if route.other_publishers:
                 members = {alias: self._publishers[alias] for alias in route.publishers}
-                self._publishers[route.target] = SeveralPublishers(route.target, members)
+                self._publishers[route.target] = combine(route.target, members)
         self._name = f"{socket.gethostname()}:{os.getpid()} {label}".rstrip()
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())

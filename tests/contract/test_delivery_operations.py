@@ -18,6 +18,7 @@ from django_outbox.operations.replay_to_consumer import messages_of
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
@@ -187,6 +188,13 @@ def test_a_finished_delivery_is_kept_while_the_fan_out_can_be_repeated():
     assert prune().deliveries == 0
     Relay().drain()
     assert (statuses("ledger"), prune().deliveries) == (["done"], 2)
+
+
+def test_what_has_just_finished_is_pruned_if_nothing_is_kept(outbox_settings):
+    outbox_settings(RETENTION={"published": 0})
+    publish(1)
+    Delivery.objects.update(status="done", finished_at=DatabaseNow())
+    wait_until(lambda: prune() and not OutboxMessage.objects.exists(), "the message is pruned")
 
 
 def test_a_discarded_message_stays_for_its_open_delivery():

@@ -17,6 +17,7 @@ from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
+from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
 from tests.support.threads import elsewhere
 
@@ -204,6 +205,12 @@ def test_deliveries_are_still_forwarded_after_the_route_has_changed(brokers, out
     outbox_settings(ROUTES=[("#", {"publisher": "a"})])
     Relay().drain()
     assert publisher_for("a").confirmed == [1]
+
+
+def test_a_test_drains_each_message_once(brokers):
+    put(1)
+    assert len(Outbox().drain(publisher=ScriptedPublisher())) == 1
+    assert (brokers[0].confirmed, Delivery.objects.count()) == ([], 0)
 
 
 def test_a_running_relay_forwards(brokers):

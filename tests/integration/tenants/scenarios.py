@@ -22,7 +22,8 @@ from django_outbox.encryption import rotation as keys
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.tenancy import detected
 from django_outbox.idempotency.http import idempotent_request
-from django_outbox.models import OutboxMessage, ProcessedMessage, StoredResponse
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, StoredResponse
+from django_outbox.publishers import locmem
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant
 from tests.support.messages import received
 
@@ -145,6 +146,46 @@ def pruning():
         with tenant(name):
             assert not OutboxMessage.objects.exists()
             assert not ProcessedMessage.objects.exists()
+
+
+@override_settings(
+    OUTBOX={
+        "PUBLISHERS": {
+            "default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"},
+            "broker": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"},
+        },
+        "ROUTES": [("#", {"publisher": ["default", "broker"]})],
+        "RETENTION": {"published": 0},
+    }
+)
+def deliveries():
+    """Fan-out, forwarding, dead letters, a forced replay and pruning."""
+    is_shared = "django_outbox" in getattr(settings, "SHARED_APPS", ())
+
+    def everywhere(*words):
+        return run(*words) if is_shared else run("outbox_tenant", "--all", *words)
+
+    everywhere("outbox_consumers", "--store")
+    for name in NAMES:
+        with tenant(name), transaction.atomic(using=outbox_alias()):
+            enqueue("order.placed", {"text": name})
+    relay()
+    assert sorted(each.payload["text"] for each in locmem.outbox) == list(NAMES)
+    for name in NAMES:
+        with tenant(name):
+            Delivery.objects.open().update(status="dead", finished_at=timezone.now())
+    assert "consumer:notes" in everywhere("outbox_dead_letters")
+    run("outbox_prune")
+    everywhere("outbox_dead_letters", "--requeue", "--all")
+    everywhere("outbox_consume", "--once")
+    everywhere("outbox_replay", "--all", "--consumer", "notes", "--force")
+    everywhere("outbox_consume", "--once")
+    run("outbox_prune")
+    for name in NAMES:
+        assert take_notes(name) == [name, name]
+        with tenant(name):
+            assert not OutboxMessage.objects.exists()
+            assert not Delivery.objects.exists()
 
 
 def rotation():

@@ -99,7 +99,8 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
         "$ check",
         "$ makemigrations customers shop",
         *steps,
-        *scenarios("create_schemas", "events", "tasks", "pruning", "rotation", "wrong_key"),
+        *scenarios("create_schemas", "events", "tasks", "pruning", "deliveries"),
+        *scenarios("rotation", "wrong_key"),
         *scenarios("dropped_schema", "schema_without_tenant"),
     )
 
@@ -119,8 +120,8 @@ def test_a_database_for_each_tenant(databases):
         *MIGRATE,
         *commands("A database for each tenant"),
         *commands("Commands"),
-        *scenarios("events", "tasks", "one_worker", "requests", "pruning", "rotation", "wrong_key"),
-        *scenarios("unreachable_tenant"),
+        *scenarios("events", "tasks", "one_worker", "requests", "pruning", "deliveries"),
+        *scenarios("rotation", "wrong_key", "unreachable_tenant"),
     )
 
 

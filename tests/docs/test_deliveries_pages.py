@@ -1,0 +1,45 @@
+"""The examples on the pages about several publishers and about operating deliveries."""
+
+import io
+import re
+import shlex
+from pathlib import Path
+
+from django.core.management import call_command
+
+from django_outbox.conf import settings_problems
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.models import Destination
+from tests.support.ports import free_port
+from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
+
+PAGES = Path(__file__).parents[2] / "docs/howto"
+
+
+def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, settings):
+    [code] = re.findall(r"```python\n(.*?)```", (PAGES / "several-publishers.md").read_text(), re.S)
+    namespace = {}
+    exec(code.replace("localhost:5672", f"127.0.0.1:{free_port()}"), namespace)
+    settings.OUTBOX = namespace["OUTBOX"]
+    assert settings_problems() == []
+    with deployed(consumer("ledger")):
+        publish(1)
+    assert [(each.status, each.attempts) for each in to("broker")] == [("pending", 0)]
+    assert to("ledger").due().count() == 1
+
+
+def test_the_commands_do_what_the_page_says(database, outbox_settings):
+    outbox_settings(PUBLISHERS=PUBLISHERS)
+    page = (PAGES / "operate-deliveries.md").read_text()
+    store_consumers([consumer("newsletter"), consumer("ledger", "order.#", "invoice.*")])
+    publish(1)
+    publish(2, topic="order.cancelled")
+    end(to("ledger")[:1], "dead", error="ValueError")
+    end(to("ledger")[1:], "dead", error="KeyError")
+    with deployed(consumer("ledger"), consumer("reporting")):
+        for line in re.findall(r"^\$ python manage.py (.+)$", page, re.MULTILINE):
+            call_command(*shlex.split(line), stdout=io.StringIO())
+    assert [each.status for each in to("ledger")] == ["pending", "discarded"]
+    assert to("reporting").open().count() == 2
+    stored = dict(Destination.objects.values_list("name", "patterns"))
+    assert stored == {"ledger": ["order.#"], "reporting": ["order.#"]}
