@@ -9,7 +9,7 @@ from django.utils.module_loading import autodiscover_modules
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox import log_safety
-from django_outbox.conf import task_backends
+from django_outbox.conf import derive_routes, task_backends
 
 
 class OutboxConfig(AppConfig):
@@ -25,8 +25,10 @@ class OutboxConfig(AppConfig):
         # This import needs the models to be loaded.
         from django_outbox.checks import register_checks
         from django_outbox.deliveries.destinations import store_after_migrate
+        from django_outbox.mail import mailers
 
         log_safety.install()
+        derive_routes(mailers.mail_routes, *mailers.SETTING_NAMES)
         register_checks()
         post_migrate.connect(store_after_migrate, sender=self)
         if settings.DEBUG:

@@ -593,7 +593,7 @@ def _mail(outbox: SettingsReader, relay: RetryPolicy) -> MailSettings:
     )
     reader = SettingsReader(options or {}, "OUTBOX['MAIL']", outbox.problems)
     # A mail server that answers "try later" expects a retry in minutes, not in seconds.
-    base = relay.base if "BACKOFF_BASE" in outbox.options else default.retry.base
+    base = default.retry.base
     cap = reader.options.get("BACKOFF_CAP")
     with suppress(WrongValue):
         base = min(base, relay.cap if cap is None else _duration(cap))

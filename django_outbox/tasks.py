@@ -15,7 +15,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from django_outbox.operations.prune import prune as prune_now
-from django_outbox.relay.loop import Relay
+from django_outbox.relay.threads import RelayWithMail
 
 
 def _plain_function(**options: Any) -> Callable[[Any], Any]:
@@ -43,7 +43,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
         messages that it is already publishing.
     :returns: The relay's counts for this run, as a dictionary.
     """
-    return asdict(Relay().drain(max_seconds))
+    return asdict(RelayWithMail().drain(max_seconds))
 
 
 @shared_task(name="django_outbox.tasks.prune", ignore_result=True)

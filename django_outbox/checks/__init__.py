@@ -19,6 +19,7 @@ from django_outbox.checks import (
     django_tasks,
     event_types,
     idempotency,
+    mail,
     settings,
     tenants,
 )
@@ -52,6 +53,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     idempotency.check_sealing,
     celery.check_calls,
     django_tasks.check_task_routes,
+    mail.check_backends,
     rabbitmq.check_partitions,
     kafka.check_config,
     deliveries.check_routes,
@@ -66,6 +68,7 @@ _FOR_DEPLOYMENT: tuple[_Check, ...] = (
     settings.check_seen_in_cache,
     celery.check_dead_letters,
     celery.check_task_classes,
+    mail.check_encryption,
     rabbitmq.check_dead_letters,
 )
 

@@ -21,9 +21,9 @@ from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.runners import drain_together, registered_runners
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from django_outbox.relay.runner import RelayRunner
+from django_outbox.relay.threads import RelayWithMail
 from django_outbox.signals import message_enqueued
 
 
@@ -62,7 +62,7 @@ def _publish(alias: str, ids: tuple[int, int]) -> None:
         return
     _thread.is_publishing = True
     try:
-        runners = [RelayRunner(Relay(database_for(alias))), *registered_runners(alias)]
+        runners = [RelayRunner(RelayWithMail(database_for(alias))), *registered_runners(alias)]
         if consumers := routed_consumers():
             workers = DeliveryWorkers(alias, consumers)
             workers.store_consumers()

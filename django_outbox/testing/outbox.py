@@ -31,6 +31,7 @@ from django_outbox.encryption.conf import keyring
 from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import event_types_of, latest_version
 from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
+from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.models import MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.publishers import locmem
@@ -145,7 +146,8 @@ class Outbox:
 
         Each message is tried once. A message that fails is either scheduled for a retry or marked
         as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Celery task
-        messages are not published and stay in the table.
+        messages are not published and stay in the table. E-mail is added to ``django.core.mail.outbox``
+        instead of being sent, and incoming webhooks are passed to their consumers.
 
         ``twice``, ``late``, ``out_of_order`` and ``failing_first`` simulate delivery problems that
         occur in production. You can combine them.
@@ -174,11 +176,12 @@ class Outbox:
             out_of_order=out_of_order,
             failing_first=failing_first,
         )
+        own = _publishers_for_documents(recorder, is_local=publisher is None)
         with _raised_by_consumers() as errors:
             relay = Relay(
                 database_for(outbox_alias()),
                 settings=_for_draining(outbox_settings()),
-                publisher_for=lambda alias: recorder,
+                publisher_for=lambda alias: own.get(alias, recorder),
             )
             relay.drain()
             while self._leave_to_relays() or recorder.deliver_held():
@@ -304,11 +307,22 @@ class ScriptedPublisher(InProcessPublisher):
         return "scripted" if self.is_down else ""
 
 
+def _publishers_for_documents(recorder: _Recorder, *, is_local: bool) -> dict[str, Publisher]:
+    """Return the publishers, by alias, that capture e-mail and keep incoming webhooks from a test's publisher."""
+    routes = outbox_settings().routes
+    wrapped: dict[str, Publisher] = {
+        alias: capturing_publisher(alias) for alias in routes.of_kind(Kind.MAIL).publishers
+    }
+    for alias in () if is_local else routes.of_kind(Kind.INCOMING_WEBHOOK).publishers:
+        wrapped[alias] = LocalPublisher(alias, _LOCAL)
+    return {alias: recorder.beside(each) for alias, each in wrapped.items()}
+
+
 def _for_draining(settings: OutboxSettings) -> OutboxSettings:
-    """Return settings that route only events and that delay retries beyond the end of a test."""
+    """Return settings that route no Celery tasks and that delay retries beyond the end of a test."""
     retry = settings.retry
     retry = replace(retry, base=_NEVER_IN_A_TEST, cap=_NEVER_IN_A_TEST)
-    routes = settings.routes.of_kind(*EVENT_KINDS)
+    routes = settings.routes.of_kind(*EVENT_KINDS, Kind.MAIL, Kind.INCOMING_WEBHOOK)
     return replace(settings, retry=retry, routes=routes, breaker_cap=_NEVER_IN_A_TEST)
 
 
@@ -355,6 +369,14 @@ class _Recorder(InProcessPublisher):
         self._held: list[Message] = []
         self.published: list[Message] = []
         self.failures: list[str] = []
+
+    def beside(self, publisher: Publisher) -> _Recorder:
+        """Return a wrapper for another publisher that simulates nothing, and adds its failures to these."""
+        other = _Recorder(
+            publisher, twice=False, late=timedelta(0), out_of_order=False, failing_first=False
+        )
+        other.failures = self.failures
+        return other
 
     def probe(self) -> str:
         return self._publisher.probe()

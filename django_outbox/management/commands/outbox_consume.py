@@ -38,6 +38,7 @@ from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
 from django_outbox.relay.runner import RelayRunner
+from django_outbox.relay.threads import RelayWithMail
 
 
 class Command(ProcessCommand):
@@ -226,7 +227,7 @@ def _relay(alias: str, *, wanted: bool) -> Iterator[Relay | None]:
         yield None
         return
     try:
-        yield Relay(database_for(alias))
+        yield RelayWithMail(database_for(alias))
     finally:
         close_publishers()
 

@@ -34,6 +34,7 @@ from django_outbox.relay.health import (
 )
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals
+from django_outbox.relay.threads import RelayWithMail, without_mail
 from django_outbox.routing import (
     DJANGO_TASKS,
     EVERY_TOPIC,
@@ -111,10 +112,10 @@ class Command(ProcessCommand):
                 quiet_pika(),
                 metrics_port(options),
                 stop_on_signals() as stop,
-                closing(_probes(options, settings)) as probes,
+                closing(_probes(options, without_mail(settings))) as probes,
                 _watchers(options, settings, probes) as watchers,
             ):
-                relay = Relay(
+                relay = RelayWithMail(
                     database_for(options["database"] or outbox_alias()),
                     settings,
                     topics=_topics(options),

@@ -1,0 +1,47 @@
+"""System checks of the e-mail that is sent through the outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core import checks
+
+from django_outbox.encryption.conf import DEFAULT, encryption_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.mail.mailers import defined_mailers, outbox_mailers, real_backend
+
+
+def check_backends(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Check that each mailer which uses the outbox names a backend that can send mail."""
+    for mailer in outbox_mailers():
+        try:
+            real_backend(mailer)
+        except ImproperlyConfiguredOutbox as error:
+            hint = "See docs/howto/send-email.md."
+            yield checks.Error(str(error), hint=hint, id="django_outbox.E140")
+    options = getattr(settings, "OUTBOX", {}).get("MAIL") or {}
+    if "BACKEND" in options and defined_mailers() is not None:
+        yield checks.Warning(
+            "OUTBOX['MAIL']['BACKEND'] is ignored, because MAILERS is set.",
+            hint="Remove it, and name the real mailer in the option 'using' of the outbox's mailer.",
+            id="django_outbox.W141",
+        )
+
+
+def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Check that stored mail is encrypted. This check runs with ``--deploy``."""
+    if outbox_mailers() and not _has_keyring():
+        yield checks.Warning(
+            "E-mail is stored in the outbox in plaintext, including links that reset a password.",
+            hint="Add 'django_outbox.encryption' to INSTALLED_APPS and configure a keyring.",
+            id="django_outbox.W142",
+        )
+
+
+def _has_keyring() -> bool:
+    return (
+        apps.is_installed("django_outbox.encryption") and DEFAULT in encryption_settings().providers
+    )

@@ -1,0 +1,9 @@
+"""Send e-mail through the outbox, so that a mail commits with the surrounding transaction.
+
+``backend`` stores a mail in the form that ``content`` defines. A relay passes it to ``publisher``, which sends
+it through the project's real backend (``mailers``), and ``failures`` decides what an error means.
+"""
+
+from django_outbox.mail.backend import EmailBackend
+
+__all__ = ["EmailBackend"]

@@ -1,0 +1,138 @@
+"""The Django e-mail backend that writes mail to the outbox instead of sending it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, ClassVar
+
+from django.apps import apps
+from django.conf import settings
+from django.core.mail import EmailMessage
+from django.core.mail.backends.base import BaseEmailBackend
+from django.db import Error as DatabaseError
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.documents import write_document
+from django_outbox.encryption.conf import keyring_if_configured
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
+from django_outbox.logs import class_name
+from django_outbox.mail.content import Content, content_size, to_content
+from django_outbox.mail.mailers import DEFAULT, real_backend, topic_of
+from django_outbox.routing import Kind
+
+logger = logging.getLogger("django_outbox.mail")
+
+
+class EmailBackend(BaseEmailBackend):
+    """An e-mail backend that stores each mail in the outbox, in the current transaction.
+
+    A relay sends the mail after the commit. Outside a transaction, the mail commits by itself. Mail from
+    ``mail_admins()``, which includes Django's error reports, is sent immediately instead.
+
+    :param fail_silently: If true, a mail that is too large is dropped, and so is one that cannot be stored
+        while no transaction is open. A database error inside a transaction is always raised.
+    :param using: In ``MAILERS``, the alias of the mailer that really sends the mail.
+    :raises ImproperlyConfiguredOutbox: If other options, such as a password, are given. The relay would not
+        know them.
+    """
+
+    stores_in_outbox: ClassVar[bool] = True
+
+    def __init__(
+        self, fail_silently: bool = False, *, using: str | None = None, **options: Any
+    ) -> None:
+        __traceback_hide__ = True
+        # Django 6.1 and later pass these two.
+        own = {
+            name: options.pop(name)
+            for name in ("alias", "_ignore_unknown_kwargs")
+            if name in options
+        }
+        if given := sorted(name for name, value in options.items() if value is not None):
+            raise ImproperlyConfiguredOutbox(
+                f"The outbox's e-mail backend does not accept {', '.join(given)}, because a relay sends"
+                " the mail later. Configure the real backend instead, or use it directly."
+            )
+        super().__init__(**own)
+        self.fail_silently = fail_silently
+        self.using = using
+        self._mailer: str = own.get("alias") or DEFAULT
+
+    def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
+        """Store the messages, all or none of them, and return how many were accepted.
+
+        :raises MessageTooLarge: If a message exceeds ``OUTBOX["MAIL"]["MAX_BYTES"]``.
+        :raises ValueError: If a header or an address contains a line break.
+        """
+        __traceback_hide__ = True
+        urgent: list[EmailMessage] = []
+        others: list[EmailMessage] = []
+        for message in email_messages or ():
+            if message.recipients():
+                (urgent if _is_for_admins(message) else others).append(message)
+        return (self._send_now(urgent) if urgent else 0) + (self._store(others) if others else 0)
+
+    def _send_now(self, messages: list[EmailMessage]) -> int:
+        __traceback_hide__ = True
+        try:
+            return real_backend(self._mailer).send_messages(messages) or 0
+        except Exception:
+            if not self.fail_silently:
+                raise
+            return 0  # Logging the error could cause another mail to the admins.
+
+    def _store(self, messages: list[EmailMessage]) -> int:
+        __traceback_hide__ = True
+        config, topic = outbox_settings(), topic_of(self._mailer)
+        route = config.routes.route_for(topic)
+        if route is None or route.kind is not Kind.MAIL:
+            raise ImproperlyConfiguredOutbox(
+                "No relay would send this mail, because neither EMAIL_BACKEND nor MAILERS names"
+                " 'django_outbox.mail.EmailBackend'. Name it there, or set OUTBOX['MAIL'] to a dict."
+            )
+        database = database_for(outbox_alias())
+        is_joining = database.is_in_transaction
+        try:
+            for message in messages:
+                if (size := content_size(message)) > config.mail.max_bytes:
+                    setting = "OUTBOX['MAIL']['MAX_BYTES']"
+                    raise MessageTooLarge(topic, size, config.mail.max_bytes, setting=setting)
+            with database.savepoint() if is_joining else database.atomic():
+                for message in messages:
+                    store_mail(database, self._mailer, to_content(message))
+        except (MessageTooLarge, DatabaseError) as error:
+            if not self.fail_silently or (is_joining and isinstance(error, DatabaseError)):
+                raise
+            logger.warning(
+                "An e-mail was dropped, because storing it raised %s and fail_silently is set.",
+                class_name(error),
+                extra={"event": "mail_dropped", "topic": topic},
+            )
+            return 0
+        return len(messages)
+
+
+def store_mail(
+    database: Database, mailer: str, content: Content, delay: timedelta = timedelta(0)
+) -> None:
+    """Write one mail to the outbox in the open transaction. It is encrypted if a keyring is configured."""
+    __traceback_hide__ = True
+    ring = keyring_if_configured() if apps.is_installed("django_outbox.encryption") else None
+    public = {"mailer": mailer}
+    write_document(
+        database, Kind.MAIL, topic_of(mailer), content, ring=ring, public=public, delay=delay
+    )
+
+
+def _is_for_admins(message: EmailMessage) -> bool:
+    """Return whether the message has the sender, recipients and subject that ``mail_admins()`` gives it."""
+    __traceback_hide__ = True
+    admins = [each[1] if isinstance(each, list | tuple) else each for each in settings.ADMINS]
+    return (
+        message.recipients() == admins
+        and message.from_email == settings.SERVER_EMAIL
+        and str(message.subject).startswith(str(settings.EMAIL_SUBJECT_PREFIX))
+    )

@@ -1,0 +1,80 @@
+"""An open connection of the real mail backend, which is used for several mails in a row."""
+
+from __future__ import annotations
+
+import smtplib
+from contextlib import suppress
+from time import monotonic
+from typing import Any, Final
+
+from django.core.mail import EmailMessage
+from django.core.mail.backends.base import BaseEmailBackend
+from django.core.mail.backends.smtp import EmailBackend as SmtpBackend
+
+from django_outbox.mail.failures import Answer
+
+#: Seconds to wait for an SMTP server if the project sets no timeout. Django's default is forever.
+DEFAULT_TIMEOUT: Final = 60
+#: A connection is replaced after this many seconds or mails. Servers limit both.
+_MAX_AGE, _MAX_MAILS = 30.0, 50
+
+
+class Connection:
+    """Opens a backend and sends mail through it. The constructor raises whatever the backend raises."""
+
+    def __init__(self, backend: BaseEmailBackend) -> None:
+        self._backend = backend
+        self._expires, self._mails = monotonic() + _MAX_AGE, 0
+        self._refused: dict[str, Answer] = {}
+        if isinstance(backend, SmtpBackend):
+            backend.fail_silently = False
+            backend.timeout = backend.timeout or DEFAULT_TIMEOUT
+        try:
+            backend.open()
+        except Exception:
+            self.close()
+            raise
+        client = getattr(backend, "connection", None)
+        self._smtp = client if isinstance(client, smtplib.SMTP) else None
+        if self._smtp is not None:
+            self._record_refusals(self._smtp)
+
+    @property
+    def speaks_smtp(self) -> bool:
+        """Whether the backend uses ``smtplib``."""
+        return self._smtp is not None
+
+    def is_reusable(self) -> bool:
+        """Return whether another mail may be sent. An SMTP server is asked, because it may have hung up."""
+        if monotonic() > self._expires or self._mails >= _MAX_MAILS:
+            return False
+        try:
+            return self._smtp is None or self._smtp.noop()[0] == 250
+        except OSError:
+            return False
+
+    def send(self, mail: EmailMessage) -> dict[str, Answer] | None:
+        """Send a mail, and return the recipients that the server refused although it accepted others.
+
+        Return None if the backend reports, without raising an error, that it has sent nothing.
+        """
+        __traceback_hide__ = True
+        self._mails += 1
+        self._refused = {}
+        return None if self._backend.send_messages([mail]) == 0 else self._refused
+
+    def close(self) -> None:
+        """Close the backend. Errors are ignored, because they do not affect mail that was accepted."""
+        with suppress(Exception):
+            self._backend.close()
+
+    def _record_refusals(self, client: Any) -> None:
+        """Keep the result of ``sendmail()``, which names the refused recipients. Django discards it."""
+        sendmail = client.sendmail
+
+        def recording(*args: Any, **kwargs: Any) -> dict[str, Answer]:
+            __traceback_hide__ = True
+            self._refused = sendmail(*args, **kwargs)
+            return self._refused
+
+        client.sendmail = recording

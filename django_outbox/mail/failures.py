@@ -1,0 +1,88 @@
+"""Decide what an error of a mail backend means for the mail. This module does no I/O.
+
+A reason contains status codes and class names only, because a server's answer usually quotes an address.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import smtplib
+import socket
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+from uuid import UUID
+
+from django_outbox.logs import class_name
+from django_outbox.publishers.base import Outcome, Receipt
+
+Answer: TypeAlias = tuple[int, bytes | str]
+"""The code and the text of an SMTP server's answer."""
+
+_SHUTTING_DOWN: Final = 421
+#: The server demands a login or encryption, which says nothing about the mail.
+_LOGIN_CODES: Final = frozenset({530, 534, 535, 538})
+_ENHANCED_CODE: Final = re.compile(r"[245]\.\d{1,3}\.\d{1,3}(?= |$)")
+_NOT_CONNECTED: Final = frozenset({errno.ECONNREFUSED, errno.ENETUNREACH, errno.EHOSTUNREACH})
+#: How many exceptions of a chain are inspected.
+_CHAIN: Final = 10
+
+
+def is_permanent(answer: Answer) -> bool:
+    """Return whether the server would refuse the same mail again (RFC 5321, section 4.2.1)."""
+    return 500 <= answer[0] < 600 and answer[0] not in _LOGIN_CODES
+
+
+def codes_of(answers: Iterable[Answer]) -> str:
+    """Return the distinct status codes of the answers, such as ``550 5.1.1``."""
+    codes = set()
+    for code, text in answers:
+        enhanced = _ENHANCED_CODE.match(text.decode("latin-1") if isinstance(text, bytes) else text)
+        codes.add(f"{code} {enhanced[0]}" if enhanced else str(code))
+    return ", ".join(sorted(codes))
+
+
+def outage_reason(error: BaseException) -> str:
+    """Describe an error that occurred while connecting to the server."""
+    if isinstance(error, smtplib.SMTPResponseException):
+        return f"the mail server answered {codes_of([(error.smtp_code, error.smtp_error)])}"
+    return f"the mail server is unreachable ({class_name(error)})"
+
+
+def receipt_for(message_id: UUID, error: Exception) -> Receipt:
+    """Return the receipt for a mail whose backend raised this error while sending it."""
+    if _is_outage(error):
+        return Receipt(message_id, Outcome.BROKER_DOWN, outage_reason(error))
+    answers: list[Answer]
+    if isinstance(error, smtplib.SMTPRecipientsRefused):
+        what, answers = "the recipients", list(error.recipients.values())
+    elif isinstance(error, smtplib.SMTPResponseException):
+        what = "the sender" if isinstance(error, smtplib.SMTPSenderRefused) else "the mail"
+        answers = [(error.smtp_code, error.smtp_error)]
+    else:
+        return Receipt(message_id, Outcome.FAILED, f"the mail backend raised {class_name(error)}")
+    reason = f"the mail server refused {what}: {codes_of(answers)}"
+    if all(map(is_permanent, answers)):
+        return Receipt(message_id, Outcome.REJECTED, reason, is_permanent=True)
+    return Receipt(message_id, Outcome.FAILED, reason)
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Return whether the error occurred before the server saw anything that depends on the mail."""
+    if isinstance(error, smtplib.SMTPSenderRefused):
+        return error.smtp_code == _SHUTTING_DOWN or error.smtp_code in _LOGIN_CODES
+    if isinstance(
+        error, smtplib.SMTPConnectError | smtplib.SMTPHeloError | smtplib.SMTPAuthenticationError
+    ):
+        return True
+    # The backends of mail services wrap the errors of their HTTP clients.
+    cause: BaseException | None = error
+    for _ in range(_CHAIN):
+        if cause is None:
+            break
+        if isinstance(cause, socket.gaierror | ConnectionRefusedError) or (
+            isinstance(cause, OSError) and cause.errno in _NOT_CONNECTED
+        ):
+            return True
+        cause = cause.__cause__ or cause.__context__
+    return False

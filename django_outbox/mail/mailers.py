@@ -1,0 +1,103 @@
+"""Find out from the settings which mailers use the outbox, and which backends really send their mail.
+
+A *mailer* is an entry of Django's ``MAILERS`` setting. A project without that setting has one, "default".
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Any, Final
+
+from django.conf import settings
+from django.core import mail
+from django.core.exceptions import ImproperlyConfigured
+from django.core.mail.backends.base import BaseEmailBackend
+
+from django_outbox.conf import outbox_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.policies import PublisherConfig
+from django_outbox.routing import MAIL, Kind, Route, fitting_topic
+
+DEFAULT: Final = "default"
+#: The settings that ``mail_routes`` reads, beside ``OUTBOX``.
+SETTING_NAMES: Final = ("EMAIL_BACKEND", "MAILERS")
+_BACKENDS: Final = ("django_outbox.mail.EmailBackend", "django_outbox.mail.backend.EmailBackend")
+_PUBLISHER: Final = "django_outbox.mail.publisher.MailPublisher"
+
+
+def defined_mailers() -> Mapping[str, Any] | None:
+    """Return the ``MAILERS`` setting, or None if it is not set or Django is older than 6.1."""
+    found = getattr(settings, "MAILERS", None) if hasattr(mail, "mailers") else None
+    return found if isinstance(found, Mapping) else None
+
+
+def outbox_mailers() -> list[str]:
+    """Return the aliases of the mailers whose mail is stored in the outbox."""
+    defined = defined_mailers()
+    if defined is None:
+        # Django 6.1 warns whoever reads this setting, even in a project that sends no mail.
+        with warnings.catch_warnings(action="ignore"):
+            backend = getattr(settings, "EMAIL_BACKEND", None)
+        aliases = [DEFAULT] if backend in _BACKENDS else []
+    else:
+        aliases = [
+            alias
+            for alias, config in defined.items()
+            if isinstance(config, Mapping) and config.get("BACKEND") in _BACKENDS
+        ]
+    outbox = getattr(settings, "OUTBOX", None)
+    is_wanted = isinstance(outbox, Mapping) and outbox.get("MAIL") is not None
+    return aliases or ([DEFAULT] if is_wanted else [])
+
+
+def topic_of(mailer: str) -> str:
+    """Return the topic of a mailer's mail."""
+    return fitting_topic(MAIL, mailer)
+
+
+def mail_routes() -> dict[Route, PublisherConfig]:
+    """Return a route and a publisher for each mailer, so that each has its own circuit breaker."""
+    aliases = sorted(outbox_mailers(), key=lambda alias: alias == DEFAULT)
+    routes = {}
+    for alias in aliases:
+        # The last route also takes the mail of removed mailers, which must not reach a route for events.
+        pattern = f"{MAIL}.#" if alias == aliases[-1] else topic_of(alias)
+        route = Route(pattern, topic_of(alias), kind=Kind.MAIL)
+        routes[route] = PublisherConfig(_PUBLISHER, {"MAILER": alias})
+    return routes
+
+
+def real_backend(mailer: str) -> BaseEmailBackend:
+    """Return a new instance of the backend that sends a mailer's mail. It is not connected yet.
+
+    Raises ``ImproperlyConfiguredOutbox`` if the backend cannot be created, or would store the mail again.
+    """
+    setting = "OUTBOX['MAIL']['BACKEND']"
+    try:
+        if defined_mailers() is None:
+            backend = mail.get_connection(outbox_settings().mail.backend)
+        else:
+            setting = f"MAILERS[{mailer!r}]"
+            handler = getattr(mail, "mailers")  # noqa: B009 - Django 6.1 and later
+            backend = handler[mailer]
+            if _stores_mail(backend):
+                setting += "['OPTIONS']['using']"
+                if backend.using is None:
+                    raise ImproperlyConfigured("it is missing")
+                backend = handler[backend.using]
+    except (ImportError, ImproperlyConfigured, TypeError, ValueError) as error:
+        raise ImproperlyConfiguredOutbox(
+            f"{setting} must name the backend or mailer that sends the mail: {error}"
+        ) from error
+    if _stores_mail(backend):
+        raise ImproperlyConfiguredOutbox(
+            f"{setting} names the outbox's own backend, so mail would never be sent. Name a backend"
+            " that sends mail, such as Django's SMTP backend."
+        )
+    sending: BaseEmailBackend = backend
+    return sending
+
+
+def _stores_mail(backend: object) -> bool:
+    return getattr(backend, "stores_in_outbox", False)

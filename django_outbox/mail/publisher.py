@@ -1,0 +1,182 @@
+"""The publisher that reads mail from the outbox and sends it through the project's real backend."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+from django.core.mail.backends.base import BaseEmailBackend
+from django.db import Error as DatabaseError
+
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
+from django_outbox.context import context
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.documents import read_document
+from django_outbox.encryption.exceptions import (
+    DecryptionFailed,
+    EncryptionError,
+    KeyDestroyed,
+    KeyringError,
+)
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
+from django_outbox.logs import class_name
+from django_outbox.mail.backend import store_mail
+from django_outbox.mail.connection import Connection
+from django_outbox.mail.content import Content, StoredEmail, for_recipients
+from django_outbox.mail.failures import Answer, codes_of, is_permanent, outage_reason, receipt_for
+from django_outbox.mail.mailers import DEFAULT, real_backend
+from django_outbox.messages import Message
+from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.tenants import UnknownTenant, current_tenant, in_tenant_of
+
+logger = logging.getLogger("django_outbox.mail")
+
+
+class MailPublisher(InProcessPublisher):
+    """Sends mail one at a time, in the relay's own thread, so that the relay extends the lease of a slow one.
+
+    The outbox adds this publisher to the settings by itself, once for each mailer.
+    """
+
+    option_names = ("MAILER",)
+
+    def __init__(
+        self,
+        alias: str,
+        options: Mapping[str, Any],
+        backend_for: Callable[[str], BaseEmailBackend] = real_backend,
+    ) -> None:
+        super().__init__(alias, options)
+        self._mailer: str = options.get("MAILER", DEFAULT)
+        self._backend_for = backend_for
+        self._lock = threading.RLock()
+        self._connection: Connection | None = None
+        self._connected_for: tuple[str, str | None] | None = None
+        """The mailer and the tenant of the connection. A backend may choose its server by the tenant."""
+
+    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
+        """Send each mail. After the server has turned out to be down, the rest is not tried."""
+        receipts: list[Receipt] = []
+        is_down = False
+        with self._lock:
+            for message in messages:
+                receipt = (
+                    Receipt(message.id, Outcome.NOT_SENT) if is_down else self._publish(message)
+                )
+                is_down |= receipt.outcome is Outcome.BROKER_DOWN
+                receipts.append(receipt)
+        return receipts
+
+    def probe(self) -> str:
+        """Connect and log in. Return the reason if that fails, or else an empty string."""
+        try:
+            Connection(self._backend_for(self._mailer)).close()
+        except ImproperlyConfiguredOutbox as error:
+            return str(error)
+        except Exception as error:  # A backend can raise anything.
+            return outage_reason(error)
+        return ""
+
+    def close(self) -> None:
+        """Close the connection, unless another thread is still sending through it."""
+        if self._lock.acquire(blocking=False):
+            try:
+                if self._connection is not None:
+                    self._connection.close()
+                self._connection = None
+            finally:
+                self._lock.release()
+
+    def _publish(self, message: Message) -> Receipt:
+        __traceback_hide__ = True
+        try:
+            with in_tenant_of(message):
+                return self._send(message, read_document(message))
+        except (DecryptionFailed, KeyDestroyed) as error:
+            return Receipt(message.id, Outcome.REJECTED, str(error), is_permanent=True)
+        except (KeyringError, DatabaseError) as error:
+            reason = f"reading the mail raised {class_name(error)}"
+            return Receipt(message.id, Outcome.POSTPONED, reason, Cause.OUTAGE)
+        except (EncryptionError, UnknownTenant) as error:
+            return Receipt(message.id, Outcome.FAILED, str(error))
+        except ImproperlyConfiguredOutbox as error:
+            return Receipt(message.id, Outcome.REJECTED, str(error), is_unroutable=True)
+        except (LookupError, TypeError, ValueError) as error:
+            reason = f"the row does not hold a valid e-mail ({class_name(error)})"
+            return Receipt(message.id, Outcome.REJECTED, reason, is_permanent=True)
+
+    def _send(self, message: Message, content: Content) -> Receipt:
+        __traceback_hide__ = True
+        mail, mailer = StoredEmail(content), message.payload["mailer"]
+        try:
+            connection = self._connect(mailer)
+        except ImproperlyConfiguredOutbox:
+            raise
+        except Exception as error:  # A backend can raise anything.
+            return Receipt(message.id, Outcome.BROKER_DOWN, outage_reason(error))
+        try:
+            refused = connection.send(mail)
+        except Exception as error:
+            self.close()
+            if (
+                connection.speaks_smtp
+                and isinstance(error, ValueError)
+                and not isinstance(error, OSError)
+            ):
+                reason = "an address or a header of the mail is invalid"
+                return Receipt(message.id, Outcome.REJECTED, reason, is_permanent=True)
+            return receipt_for(message.id, error)
+        if refused is None:
+            return Receipt(message.id, Outcome.FAILED, "the mail backend has sent nothing")
+        if refused:
+            _store_for_refused(message, content, refused)
+        return Receipt(message.id, Outcome.CONFIRMED)
+
+    def _connect(self, mailer: str) -> Connection:
+        wanted = (mailer, current_tenant())
+        if (
+            self._connection is None
+            or self._connected_for != wanted
+            or not self._connection.is_reusable()
+        ):
+            self.close()
+            self._connection, self._connected_for = Connection(self._backend_for(mailer)), wanted
+        return self._connection
+
+
+def _store_for_refused(message: Message, content: Content, refused: Mapping[str, Answer]) -> None:
+    """Store copies of a mail for only the recipients that were refused, so that the others get no second mail.
+
+    Permanently refused recipients have their own copy, which becomes a dead message at its first attempt.
+    """
+    __traceback_hide__ = True
+    permanent = [address for address, answer in refused.items() if is_permanent(answer)]
+    temporary = [address for address in refused if address not in permanent]
+    copies = ((permanent, timedelta(0)), (temporary, outbox_settings().mail.retry.base))
+    database = database_for(outbox_alias())
+
+    def store() -> None:
+        with database.transaction():
+            for addresses, delay in copies:
+                if addresses:
+                    copy = for_recipients(content, addresses)
+                    store_mail(database, message.payload["mailer"], copy, delay)
+
+    outcome = "A copy for them was stored"
+    try:
+        with context(correlation_id=message.correlation_id, causation_id=str(message.id)):
+            database.retrying(store)
+    except (DatabaseError, EncryptionError, MessageTooLarge) as error:
+        outcome = f"They will not get the mail, because storing a copy raised {class_name(error)}"
+    logger.warning(
+        "The mail server accepted the mail %s, but refused %d of its recipients (%s). %s.",
+        message.id,
+        len(refused),
+        codes_of(refused.values()),
+        outcome,
+        extra={"event": "recipients_refused", "message_id": str(message.id), "count": len(refused)},
+    )

@@ -1,0 +1,102 @@
+"""A relay that leaves e-mail to other relays, which it runs in threads of their own.
+
+A mail server can take minutes for one mail. Each mailer therefore has its own relay, with its own database
+connection, batches and circuit breaker, and none of them can delay events.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.databases import Database
+from django_outbox.deliveries.runners import start_thread
+from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import Stop
+from django_outbox.relay.settle import Totals
+from django_outbox.routing import EVERY_TOPIC, Kind, Routes, TopicSelection
+
+
+def without_mail(settings: OutboxSettings) -> OutboxSettings:
+    """Return the settings for a relay that claims every kind of row except e-mail."""
+    others = [kind for kind in Kind if kind is not Kind.MAIL]
+    return replace(settings, routes=settings.routes.of_kind(*others))
+
+
+class RelayWithMail(Relay):
+    """The relay that commands and tasks run. It takes the same arguments as ``Relay``."""
+
+    def __init__(
+        self,
+        database: Database | None = None,
+        settings: OutboxSettings | None = None,
+        *,
+        topics: TopicSelection = EVERY_TOPIC,
+        **options: Any,
+    ) -> None:
+        settings = settings or outbox_settings()
+        super().__init__(database, without_mail(settings), topics=topics, **options)
+        routes = settings.routes.of_kind(Kind.MAIL)
+        # With one mail in a batch, a crash sends at most one mail twice.
+        for_mail = replace(settings, batch_size=1, retry=settings.mail.retry)
+        self._mail_relays = [
+            Relay(
+                self.database,
+                replace(for_mail, routes=Routes((route,))),
+                topics=routes.topics_of([route.publisher]),
+                label=route.publisher,
+            )
+            for route in routes.routes
+            if route.publisher in topics  # A mailer's publisher is named like its topic.
+        ]
+
+    @property
+    def is_any_broker_down(self) -> bool:
+        """Return whether a broker or a mail server is down."""
+        return super().is_any_broker_down or any(
+            each.is_any_broker_down for each in self._mail_relays
+        )
+
+    def drain(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
+        """Publish the due events and then send the due mail, all in this thread.
+
+        Events and each mailer get an equal share of ``max_seconds``, so that none starves another.
+        """
+        if not self._mail_relays:
+            return super().drain(max_seconds, stop)
+        began, totals = monotonic(), Totals()
+        drains = [super().drain, *(each.drain for each in self._mail_relays)]
+        for position, drain in enumerate(drains):
+            left = None if max_seconds is None else began + max_seconds - monotonic()
+            drained = drain(None if left is None else left / (len(drains) - position), stop)
+            totals.add(drained)
+            if position:
+                self.totals.add(drained)
+        return totals
+
+    def run(self, stop: Stop) -> None:
+        """Publish until a stop is requested. An error in any thread stops all of them, and is raised here."""
+        errors: list[BaseException] = []
+
+        def send_mail(relay: Relay) -> None:
+            try:
+                relay.run(stop)
+            except BaseException as error:
+                errors.append(error)
+                stop.set("an error while sending e-mail")
+
+        threads = [
+            start_thread(partial(send_mail, each), "outbox mail") for each in self._mail_relays
+        ]
+        try:
+            super().run(stop)
+        finally:
+            for thread in threads:
+                stop.set("an error while publishing")  # This has no effect after an ordinary stop.
+                deadline = stop.asked_at + self.settings.shutdown_timeout.total_seconds()
+                thread.join(max(deadline - monotonic(), 0))
+        if errors:
+            raise errors[0]
