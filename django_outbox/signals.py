@@ -49,6 +49,9 @@ message_unwanted = Signal()
 #: Sent after each pruning run. Arguments: ``deleted`` (a dict with the number of rows of each kind,
 #: such as ``published``).
 messages_pruned = Signal()
+#: Sent after each POST request to a view for incoming webhooks. Arguments: ``name`` (the name of the webhook's
+#: sender), ``outcome`` (a short code).
+webhook_received = Signal()
 
 #: The maximum number of message ids in one log record.
 _NAMED = 5

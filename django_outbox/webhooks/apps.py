@@ -18,7 +18,9 @@ class WebhooksConfig(AppConfig):
         """Register the system checks."""
         # This import needs the models to be loaded.
         from django_outbox.webhooks import checks
+        from django_outbox.webhooks.incoming import installation as incoming
         from django_outbox.webhooks.outgoing import installation as outgoing
 
         checks.register()
+        incoming.install()
         outgoing.install(self)

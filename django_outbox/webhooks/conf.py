@@ -73,7 +73,8 @@ def settings_problems() -> list[Problem]:
     return list(_read()[1])
 
 
-def _duration(value: Any) -> timedelta:
+def duration(value: Any) -> timedelta:
+    """Convert a timedelta or a number of seconds to a positive timedelta."""
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < 10**9:
@@ -84,7 +85,7 @@ def _duration(value: Any) -> timedelta:
 def _delays(value: Any) -> tuple[timedelta, ...]:
     if not isinstance(value, list | tuple) or not 1 <= len(value) <= 1000:
         raise WrongValue("must be a list of 1 to 1,000 delays.", "For example [5, 300, 1800].")
-    return tuple(map(_duration, value))
+    return tuple(map(duration, value))
 
 
 def _networks(value: Any) -> tuple[IPv4Network | IPv6Network, ...]:
@@ -121,12 +122,12 @@ _KEYS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "TIMEOUT": seconds,
     "CONCURRENCY": whole(2),
     "RETRY_DELAYS": _delays,
-    "MAX_RETRY_AFTER": _duration,
-    "FAILING_AFTER": _duration,
-    "DISABLE_AFTER": _duration,
+    "MAX_RETRY_AFTER": duration,
+    "FAILING_AFTER": duration,
+    "DISABLE_AFTER": duration,
     "HEALTH_EVENTS": flag,
-    "REPLAY_RETENTION": _duration,
-    "ATTEMPT_RETENTION": _duration,
+    "REPLAY_RETENTION": duration,
+    "ATTEMPT_RETENTION": duration,
     "RESPONSE_BYTES": whole(0),
     "ALLOW_HTTP": flag,
     "ALLOWED_NETWORKS": _networks,
@@ -148,6 +149,8 @@ def _read() -> tuple[WebhookSettings, tuple[Problem, ...]]:
         key.lower(): reader.read(key, convert, getattr(defaults, key.lower()))
         for key, convert in _KEYS.items()
     }
+    # incoming/senders.py reads the entries, so that a mistake in one sender does not disable the others.
+    reader.section("INCOMING", '{"stripe": {"VERIFIER": "…", "SECRETS": ["…"]}}')
     reader.find_unknown()
     return WebhookSettings(**values), tuple(reader.problems)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from django_outbox.webhooks.incoming.models import ReceivedWebhook
 from django_outbox.webhooks.outgoing.models import Attempt, DeclaredEvent, Endpoint, EndpointState
 
-__all__ = ["Attempt", "DeclaredEvent", "Endpoint", "EndpointState"]
+__all__ = ["Attempt", "DeclaredEvent", "Endpoint", "EndpointState", "ReceivedWebhook"]

@@ -106,6 +106,8 @@ class ProcessMetrics:
         self.consumed = counter("consumed", consumed, "consumer", "outcome")
         bypassed = "Celery task calls that were sent to the broker without the outbox."
         self.tasks_bypassed = counter("tasks_bypassed", bypassed, "task", "reason")
+        received = "Requests to the views for incoming webhooks, by outcome."
+        self.webhooks_received = counter("webhooks_received", received, "sender", "outcome")
         publishing = "Seconds from calling a publisher until the broker has answered."
         self.publish_seconds = histogram("publish_seconds", publishing, "publisher", _CALL_BUCKETS)
         end_to_end = "Seconds from enqueuing a message until it is marked as published."
@@ -135,6 +137,7 @@ class ProcessMetrics:
             signals.consumer_failed: self._on_consumer_failed,
             signals.message_unwanted: self._on_unwanted,
             signals.messages_pruned: self._on_pruned,
+            signals.webhook_received: self._on_webhook_received,
         }
 
     def connect(self) -> None:
@@ -185,6 +188,9 @@ class ProcessMetrics:
 
     def _on_unwanted(self, **kwargs: Any) -> None:
         self.consumed.labels("", "unwanted").inc()
+
+    def _on_webhook_received(self, name: str, outcome: str, **kwargs: Any) -> None:
+        self.webhooks_received.labels(name, outcome).inc()
 
     def _on_pruned(self, deleted: dict[str, int], **kwargs: Any) -> None:
         for kind, count in deleted.items():

@@ -1,0 +1,27 @@
+"""Receive the webhooks of other services, and hand them to consumers exactly once.
+
+``views`` checks a request with one of the ``verifiers`` and stores it. A relay creates a delivery for each
+consumer, and ``messages`` decrypts the webhook for it. ``senders`` reads the settings.
+"""
+
+from django_outbox.webhooks.incoming.messages import IncomingWebhook
+from django_outbox.webhooks.incoming.verifiers import (
+    GitHub,
+    Shopify,
+    StandardWebhooks,
+    Stripe,
+    Verifier,
+    WebhookRequest,
+)
+from django_outbox.webhooks.incoming.views import webhook_view
+
+__all__ = [
+    "GitHub",
+    "IncomingWebhook",
+    "Shopify",
+    "StandardWebhooks",
+    "Stripe",
+    "Verifier",
+    "WebhookRequest",
+    "webhook_view",
+]

@@ -1,0 +1,131 @@
+"""Store a verified webhook in the outbox, and turn the stored message into what a consumer receives."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from functools import cached_property
+from hashlib import sha256
+from typing import Any
+
+from django.db import IntegrityError
+from django.utils.datastructures import CaseInsensitiveMapping
+
+from django_outbox.consumers.registry import consumers_for
+from django_outbox.context import fitted
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.documents import read_document, write_document
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import DecryptionFailed, KeyDestroyed
+from django_outbox.encryption.jwe import is_wrapper
+from django_outbox.event_types.sealing import CONTENT
+from django_outbox.exceptions import InvalidReceivedPayload
+from django_outbox.messages import Message
+from django_outbox.producer import uuid7
+from django_outbox.routing import INCOMING_WEBHOOKS, Kind, fitting_topic
+from django_outbox.tenants import current_tenant
+from django_outbox.webhooks.incoming.models import ReceivedWebhook
+from django_outbox.webhooks.incoming.senders import Sender
+from django_outbox.webhooks.incoming.verifiers import parse_json
+
+
+@dataclass(frozen=True, kw_only=True)
+class IncomingWebhook(Message):
+    """The message that a consumer of an ``incoming-webhook`` topic receives.
+
+    ``body`` is the JSON text that the sender sent, ``payload`` is its parsed value, and ``event_id`` is the
+    sender's id of the event. ``id`` identifies the message in the outbox.
+    """
+
+    sender: str
+    """The sender's name in ``OUTBOX_WEBHOOKS["INCOMING"]``."""
+    event_type: str
+    """The type of the event, such as ``invoice.paid``."""
+    request_headers: Mapping[str, str] = field(repr=False)
+    """The headers that the verifier keeps, such as ``X-Shopify-Shop-Domain``. Names are case-insensitive."""
+
+    @cached_property
+    def payload(self) -> Any:
+        """The body as Python objects."""
+        return parse_json(self.body)
+
+    @property
+    def canonical_event_id(self) -> str:
+        """The message id, by which the events that a consumer enqueues refer to their cause."""
+        return str(self.id)
+
+    @property
+    def unbound_id(self) -> None:
+        """Always None, because the inbox never knew a webhook by the sender's id."""
+
+
+def store_webhook(
+    sender: Sender, event_id: str, event_type: str, body: str, headers: Mapping[str, str]
+) -> bool:
+    """Store the webhook and remember its id, in one transaction. Return False if it is a duplicate.
+
+    If another request is storing the same event, this waits for its outcome.
+    """
+    __traceback_hide__ = True
+    database, ring, message_id = database_for(outbox_alias()), keyring(), uuid7()
+    # The sender chooses only the last words, so it cannot produce a topic of the project or of another sender.
+    topic = fitting_topic(INCOMING_WEBHOOKS, sender.name, fitting_topic(event_type) or "unknown")
+    # The digest is stored, so its derivation must never change.
+    digest = sha256(json.dumps([current_tenant(), sender.name, event_id]).encode()).hexdigest()
+    content = {"id": event_id, "type": event_type, "headers": dict(headers), "body": body}
+    # A relay drops a webhook that no stored consumer handles, and migrate may not have stored a new one yet.
+    if consumers := consumers_for(topic):
+        store_consumers(consumers)
+
+    def store() -> bool:
+        __traceback_hide__ = True
+        with database.transaction():
+            try:
+                with database.savepoint():
+                    ReceivedWebhook.objects.using(database.alias).create(
+                        digest=digest,
+                        sender=sender.name,
+                        message_id=message_id,
+                        expires_at=DatabaseNow() + sender.remember_for,
+                    )
+            except IntegrityError:
+                return False
+            write_document(
+                database,
+                Kind.INCOMING_WEBHOOK,
+                topic,
+                content,
+                ring=ring,
+                public={"sender": sender.name},
+                message_id=message_id,
+                correlation_id=fitted(event_id),
+            )
+        return True
+
+    return database.retrying(store)
+
+
+def read_webhook(message: Message) -> IncomingWebhook:
+    """Decrypt a stored webhook.
+
+    Raises ``InvalidReceivedPayload`` if it can never be decrypted, or if the view did not store it.
+    """
+    __traceback_hide__ = True
+    if isinstance(message, IncomingWebhook):
+        return message
+    if not isinstance(message.payload, dict) or not is_wrapper(message.payload.get(CONTENT)):
+        raise InvalidReceivedPayload(message.topic, 1, "it was not stored by a webhook view")
+    try:
+        content = read_document(message)
+    except (DecryptionFailed, KeyDestroyed) as error:
+        raise InvalidReceivedPayload(message.topic, 1, f"{type(error).__name__}: {error}") from None
+    common = {each.name: getattr(message, each.name) for each in fields(Message)}
+    return IncomingWebhook(
+        **{**common, "body": content["body"], "event_id": content["id"]},
+        sender=message.topic.split(".")[1],
+        event_type=content["type"],
+        request_headers=CaseInsensitiveMapping(content["headers"]),
+    )

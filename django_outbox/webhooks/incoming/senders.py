@@ -1,0 +1,156 @@
+"""Read the senders in ``OUTBOX_WEBHOOKS["INCOMING"]``, and define the route of their webhooks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final
+
+from django.conf import settings
+from django.http import HttpRequest
+from django.utils.module_loading import import_string
+
+from django_outbox.conf import Problem, SettingsReader, WrongValue, seconds, settings_error, text
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.policies import PublisherConfig
+from django_outbox.routing import INCOMING_WEBHOOKS, Kind, Route
+from django_outbox.webhooks.conf import duration
+from django_outbox.webhooks.incoming.verifiers import Verifier
+
+SETTING: Final = "OUTBOX_WEBHOOKS['INCOMING']"
+_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,50}")
+_TOLERANCE: Final = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class Sender:
+    """One entry of the setting, with its defaults filled in."""
+
+    name: str
+    verifier: Verifier
+    max_bytes: int
+    remember_for: timedelta
+    tolerance: float
+    """By how many seconds a signed timestamp may differ from this machine's clock."""
+    secrets: tuple[str, ...] = field(repr=False)
+    secrets_from: Callable[[HttpRequest], Sequence[str]] | None
+
+    def secrets_for(self, request: HttpRequest) -> tuple[str, ...]:
+        """Return the secrets that may have signed the request. There are none for an unknown account."""
+        __traceback_hide__ = True
+        found = self.secrets_from(request) if self.secrets_from else ()
+        try:
+            return self.secrets + (_secrets(found, self.verifier) if found else ())
+        except WrongValue as wrong:
+            raise ImproperlyConfiguredOutbox(
+                f"The result of {SETTING}[{self.name!r}]['SECRETS_FROM'] {wrong.what}"
+            ) from None
+
+
+def configured_senders() -> Mapping[str, Any]:
+    """Return the unparsed entries of the setting."""
+    webhooks = getattr(settings, "OUTBOX_WEBHOOKS", None)
+    found = webhooks.get("INCOMING") if isinstance(webhooks, Mapping) else None
+    return found if isinstance(found, Mapping) else {}
+
+
+def sender_named(name: str) -> Sender:
+    """Return a sender, or raise ``ImproperlyConfiguredOutbox``. A mistake in another sender does not matter."""
+    sender, problems = read_sender(name)
+    if sender is None:
+        raise settings_error(problems)
+    return sender
+
+
+def read_sender(name: str) -> tuple[Sender | None, list[Problem]]:
+    """Return the sender, or None and a (problem, hint) pair for each mistake in its entry."""
+    __traceback_hide__ = True
+    entries = configured_senders()
+    if name not in entries:
+        known = ", ".join(map(repr, entries)) or "none"
+        return None, [(f"{SETTING} has no sender {name!r}.", f"Its senders: {known}.")]
+    reader = SettingsReader(entries, SETTING).section(name, '{"VERIFIER": "…", "SECRETS": ["…"]}')
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        reader.add(
+            f"{reader.where} has an invalid name.", "Use up to 50 letters, digits, '-' and '_'."
+        )
+    example = "For example 'django_outbox.webhooks.incoming.Stripe'."
+    verifier = reader.read("VERIFIER", _verifier, None, required=example)
+    if verifier is None:
+        return None, reader.problems
+    required = None if "SECRETS_FROM" in reader.options else "List the sender's signing secrets."
+    sender = Sender(
+        name,
+        verifier,
+        max_bytes=reader.read("MAX_BYTES", _bytes, verifier.max_bytes),
+        remember_for=reader.read("REMEMBER_FOR", duration, verifier.remember_for),
+        tolerance=reader.read("TOLERANCE", seconds, _TOLERANCE),
+        secrets=reader.read(
+            "SECRETS", lambda value: _secrets(value, verifier), (), required=required
+        ),
+        secrets_from=reader.read("SECRETS_FROM", _imported, None),
+    )
+    if sender.remember_for.total_seconds() < 2 * sender.tolerance:
+        reader.add(
+            f"{reader.where}['REMEMBER_FOR'] is shorter than twice its 'TOLERANCE'.",
+            "Raise it, or a recorded request could be handled a second time.",
+        )
+    reader.find_unknown()
+    return (None if reader.problems else sender), reader.problems
+
+
+def incoming_routes() -> dict[Route, PublisherConfig]:
+    """Return the route that turns webhooks into deliveries, if there is any sender."""
+    if not configured_senders():
+        return {}
+    route = Route(f"{INCOMING_WEBHOOKS}.#", INCOMING_WEBHOOKS, kind=Kind.INCOMING_WEBHOOK)
+    # Senders send many types of events that a project has no use for.
+    return {route: PublisherConfig(DATABASE_PUBLISHER, {"WITHOUT_CONSUMER": "confirm"})}
+
+
+def _imported(value: Any) -> Any:
+    try:
+        found = value if callable(value) else import_string(text(value))
+    except ImportError as error:
+        raise WrongValue(f"cannot be imported: {error}") from None
+    if not callable(found):
+        raise WrongValue("must be the dotted path of a class or function.")
+    return found
+
+
+def _verifier(value: Any) -> Verifier | None:
+    found = _imported(value)
+    if not isinstance(found, type) or not issubclass(found, Verifier):
+        raise WrongValue("must name a subclass of django_outbox.webhooks.incoming.Verifier.")
+    try:
+        return found()
+    except TypeError as error:
+        raise WrongValue(f"cannot be instantiated: {error}") from None
+
+
+def _secrets(value: Any, verifier: Verifier) -> tuple[str, ...]:
+    __traceback_hide__ = True
+    if not isinstance(value, list | tuple) or not value:
+        raise WrongValue("must be a list of one or more secrets.")
+    if not all(isinstance(each, str) and each.strip() for each in value):
+        raise WrongValue(
+            "has a secret that is empty or is not a string.",
+            "Anybody could sign with an empty secret. Check that its environment variable is set.",
+        )
+    # A secret that was read from a file may have a byte order mark and a line end.
+    secrets = tuple(each.removeprefix("\ufeff").strip("\r\n") for each in value)
+    try:
+        for each in secrets:
+            verifier.check_secret(text(each))
+    except ValueError as error:
+        raise WrongValue(f"has an invalid secret. {error}") from None
+    return secrets
+
+
+def _bytes(value: Any) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or value < 1:
+        raise WrongValue("must be a whole number of bytes above 0.")
+    return value

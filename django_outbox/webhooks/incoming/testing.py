@@ -1,0 +1,71 @@
+"""A test helper that posts a webhook as its sender would."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from time import time
+from typing import Any
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+from django.core.serializers.json import DjangoJSONEncoder
+from django.urls import resolve
+
+from django_outbox.webhooks.incoming.senders import sender_named
+
+__all__ = ["post_webhook"]
+
+
+def post_webhook(
+    client: Any,
+    path: str,
+    event_type: str,
+    payload: Any = None,
+    *,
+    event_id: str | None = None,
+    secret: str | None = None,
+    timestamp: int | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> Any:
+    """Post a correctly signed webhook to a URL that ``webhook_view()`` serves.
+
+    :param client: Django's test ``Client``. With an ``AsyncClient``, await the result.
+    :param path: The path of the URL, which determines the sender.
+    :param event_type: The type of the event, such as ``"invoice.paid"``.
+    :param payload: The body, as a value that can be written as JSON. If the sender puts the id or the type in
+        the body, they are added. Bytes are sent unchanged.
+    :param event_id: The sender's id of the event. The default is a new one. Repeat an id to test a duplicate.
+    :param secret: The secret to sign with. The default is the first of the sender's ``SECRETS``.
+    :param timestamp: The signed time in Unix seconds. The default is now.
+    :param headers: More headers for the request.
+    :returns: The response.
+    :raises ValueError: If the path does not lead to a webhook view, or there is no secret to sign with.
+    """
+    name = getattr(resolve(urlsplit(str(path)).path).func, "webhook_sender", None)
+    if name is None:
+        raise ValueError(f"The path {path!r} does not lead to a view from webhook_view().")
+    sender = sender_named(name)
+    if secret is None:
+        if not sender.secrets:
+            raise ValueError(
+                f"The sender {name!r} has no 'SECRETS'. Pass secret= to post_webhook()."
+            )
+        secret = sender.secrets[0]
+    event_id = event_id or f"evt_{uuid4().hex}"
+    body = payload
+    if not isinstance(body, bytes):
+        filled = sender.verifier.test_body(
+            {} if payload is None else payload, event_id=event_id, event_type=event_type
+        )
+        body = json.dumps(filled, cls=DjangoJSONEncoder).encode()
+    signed = sender.verifier.sign(
+        body,
+        secret,
+        event_id=event_id,
+        event_type=event_type,
+        timestamp=int(time()) if timestamp is None else timestamp,
+    )
+    return client.post(
+        path, body, content_type="application/json", headers={**signed, **(headers or {})}
+    )
