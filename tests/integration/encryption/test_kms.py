@@ -29,6 +29,9 @@ from tests.support.ports import free_port
 from tests.support.proxy import TcpProxy
 from tests.support.threads import Worker
 
+# Google's libraries warn on import from a year before a Python version's end of life.
+pytestmark = pytest.mark.filterwarnings("ignore:You are using a .*Python version:FutureWarning")
+
 WRAPPED_KEYS = f"{servers.KMS}.WrappedKeys"
 OTHERS = [pytest.param(name, marks=pytest.mark.thorough) for name in ("aws", "google", "azure")]
 every_service = pytest.mark.parametrize("service", ["vault", *OTHERS], indirect=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import threading
 from types import SimpleNamespace
 
@@ -154,6 +155,25 @@ def test_a_silent_provider_does_not_block_a_process_that_has_keys(remote, clock)
     remote.answers.set()
     wait_until(lambda: keyring().primary.kid == "b", "the reload has finished")
     assert remote.loads == 2
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_process_that_forks_during_a_reload_reloads_again(remote, clock):
+    keyring()
+    remote.answers.clear()
+    clock.now += 30
+    keyring()
+    wait_until(lambda: remote.loads == 2, "the reload is running")
+    if (child := os.fork()) == 0:
+        try:
+            remote.text, remote.answers = ROTATED, threading.Event()
+            remote.answers.set()
+            keyring().opening("b")
+            os._exit(0)
+        finally:
+            os._exit(1)
+    remote.answers.set()
+    assert os.waitpid(child, 0)[1] == 0
 
 
 def test_an_idle_process_waits_for_the_reload(remote, clock, monkeypatch):
