@@ -38,6 +38,10 @@ class Cause(StrEnum):
     """The message exceeds a size limit of the broker."""
     ABANDONED = auto()
     """Every relay that claimed the message died or lost its lease."""
+    MAIL_REFUSED = auto()
+    """The mail server refused an e-mail permanently, or one of its addresses is invalid."""
+    MAIL_DEFERRED = auto()
+    """The mail server refused an e-mail temporarily."""
 
     # Handling.
     UNHANDLED = auto()

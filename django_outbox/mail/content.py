@@ -163,7 +163,8 @@ class _LegacyPart(MIMEBase):
 
 def _parsed_part(raw: bytes) -> Any:
     if django.VERSION >= (6, 0):
-        return email.message_from_bytes(raw, MIMEPart, policy=email.policy.default)
+        part_class: Any = MIMEPart
+        return email.message_from_bytes(raw, part_class, policy=email.policy.default)
     return email.message_from_bytes(raw, _LegacyPart)
 
 
@@ -189,7 +190,8 @@ def _other_attributes(message: EmailMessage) -> dict[str, Any]:
     found = {
         name: getattr(message, name)
         for name in _OF_THE_CLASS
-        if getattr(message, name, None) != getattr(EmailMultiAlternatives, name, None)
+        if hasattr(message, name)
+        and getattr(message, name) != getattr(EmailMultiAlternatives, name, None)
     }
     packed = {}
     for name, value in (found | vars(message)).items():

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from django_outbox.causes import Cause
 from django_outbox.logs import class_name
 from django_outbox.publishers.base import Outcome, Receipt
 
@@ -63,8 +64,8 @@ def receipt_for(message_id: UUID, error: Exception) -> Receipt:
         return Receipt(message_id, Outcome.FAILED, f"the mail backend raised {class_name(error)}")
     reason = f"the mail server refused {what}: {codes_of(answers)}"
     if all(map(is_permanent, answers)):
-        return Receipt(message_id, Outcome.REJECTED, reason, is_permanent=True)
-    return Receipt(message_id, Outcome.FAILED, reason)
+        return Receipt(message_id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True)
+    return Receipt(message_id, Outcome.FAILED, reason, Cause.MAIL_DEFERRED)
 
 
 def _is_outage(error: BaseException) -> bool:

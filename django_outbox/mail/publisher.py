@@ -35,6 +35,9 @@ from django_outbox.tenants import UnknownTenant, current_tenant, in_tenant_of
 
 logger = logging.getLogger("django_outbox.mail")
 
+#: The connection stays open for this long after a mail, in case another one follows.
+_IDLE_SECONDS = 1.0
+
 
 class MailPublisher(InProcessPublisher):
     """Sends mail one at a time, in the relay's own thread, so that the relay extends the lease of a slow one.
@@ -57,6 +60,7 @@ class MailPublisher(InProcessPublisher):
         self._connection: Connection | None = None
         self._connected_for: tuple[str, str | None] | None = None
         """The mailer and the tenant of the connection. A backend may choose its server by the tenant."""
+        self._closing: threading.Timer | None = None
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
         """Send each mail. After the server has turned out to be down, the rest is not tried."""
@@ -69,6 +73,7 @@ class MailPublisher(InProcessPublisher):
                 )
                 is_down |= receipt.outcome is Outcome.BROKER_DOWN
                 receipts.append(receipt)
+            self._close_when_idle()
         return receipts
 
     def probe(self) -> str:
@@ -85,11 +90,21 @@ class MailPublisher(InProcessPublisher):
         """Close the connection, unless another thread is still sending through it."""
         if self._lock.acquire(blocking=False):
             try:
+                if self._closing is not None:
+                    self._closing.cancel()
                 if self._connection is not None:
                     self._connection.close()
                 self._connection = None
             finally:
                 self._lock.release()
+
+    def _close_when_idle(self) -> None:
+        if self._closing is not None:
+            self._closing.cancel()
+        if self._connection is not None:
+            self._closing = threading.Timer(_IDLE_SECONDS, self.close)
+            self._closing.daemon = True
+            self._closing.start()
 
     def _publish(self, message: Message) -> Receipt:
         __traceback_hide__ = True
@@ -128,7 +143,9 @@ class MailPublisher(InProcessPublisher):
                 and not isinstance(error, OSError)
             ):
                 reason = "an address or a header of the mail is invalid"
-                return Receipt(message.id, Outcome.REJECTED, reason, is_permanent=True)
+                return Receipt(
+                    message.id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True
+                )
             return receipt_for(message.id, error)
         if refused is None:
             return Receipt(message.id, Outcome.FAILED, "the mail backend has sent nothing")

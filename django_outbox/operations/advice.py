@@ -26,6 +26,13 @@ _ADVICE: dict[str, Promise] = {
         "The broker user is not allowed to publish to this destination. Grant the permission. Pending"
         " messages are then sent automatically. Dead messages must be requeued."
     ),
+    Cause.MAIL_REFUSED: _(
+        "The mail cannot be sent as it is. If an address is wrong, discard the message. If the mail"
+        " server's rules are wrong, fix them and requeue it."
+    ),
+    Cause.MAIL_DEFERRED: _(
+        "The mail server asked to try again later. If that continues, check its log and its sending limits."
+    ),
     Cause.NACKED: _(
         "The broker rejected the message, usually because a queue has reached its length limit. Consume"
         " messages from the queue or raise the limit, then requeue the message."

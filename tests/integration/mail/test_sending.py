@@ -31,7 +31,7 @@ from django_outbox.relay.process import Stop
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.routing import EVENT_KINDS
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE
+from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 from tests.support.tenants import HOOK, active, tenant
 from tests.support.threads import Worker, wait_until
@@ -68,20 +68,28 @@ def keyring(entries):
     return override_settings(OUTBOX_ENCRYPTION={"KEYRINGS": {"default": entries}})
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
-def test_only_committed_mail_is_sent(smtp):
-    with transaction.atomic():
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_only_committed_mail_is_sent(smtp, database):
+    with database.rolled_back():
         send(BOB)
-        transaction.set_rollback(True)
-    with transaction.atomic():
+    with database.atomic():
         assert send(ADA) == 1
     send(EVE)  # commits by itself
     assert smtp.offered == []
     call_command("outbox_relay", "--once", stdout=io.StringIO())
     assert [each.recipients for each in smtp.accepted] == [[ADA], [EVE]]
-    assert smtp.connections == 1
     assert [(row.kind, row.status) for row in rows.all()] == [("mail", "published")] * 2
     assert locmem.outbox == []
+
+
+def test_a_connection_is_reused_and_is_replaced_after_the_server_hangs_up(smtp, monkeypatch):
+    monkeypatch.setattr("django_outbox.mail.publisher._IDLE_SECONDS", 60)
+    send_mass_mail([("Hi", "Text", None, [to]) for to in (ADA, BOB)])
+    assert (relay().published, smtp.connections) == (2, 1)
+    smtp.stop()
+    smtp.start()
+    send()
+    assert (relay().published, smtp.connections) == (1, 2)
 
 
 def test_email_backend_alone_is_enough(server, database):
@@ -193,7 +201,7 @@ def test_a_permanent_refusal_is_dead_at_once_and_names_nobody(smtp, answer, capl
     send()
     assert relay().dead == 1
     row = rows.get()
-    assert (row.attempts, "5.7.1" in row.last_error) == (1, True)
+    assert (row.attempts, row.last_cause, "5.7.1" in row.last_error) == (1, "mail_refused", True)
     logged = [vars(each) for each in caplog.records if each.name.startswith("django_outbox")]
     for secret in ("example.com", "diagnosis", "Lovelace"):
         assert secret not in f"{logged} {rows.values().get()}"
