@@ -24,22 +24,35 @@ from django.test import TransactionTestCase
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
-from django_outbox.consumers.registry import consumers_for
+from django_outbox.consumers.registry import all_consumers, consumers_for
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.destinations import (
+    database_publishers,
+    routed_consumers,
+    store_consumers,
+)
 from django_outbox.encryption.conf import keyring
 from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import event_types_of, latest_version
 from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
 from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
-from django_outbox.models import MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.models import Delivery, MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.publishers import locmem
-from django_outbox.publishers.base import InProcessPublisher, Outcome, Publisher, Receipt
+from django_outbox.publishers.base import (
+    InProcessPublisher,
+    Outcome,
+    Publisher,
+    Receipt,
+    creates_deliveries,
+)
+from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
 from django_outbox.routing import EVENT_KINDS, Kind
 from django_outbox.signals import consumer_failed
+from django_outbox.testing.deliveries import DrainedDeliveries, only_to
 from django_outbox.validation import check_class, json_text, topic_of_class
 from django_outbox.waiting import was_cancelled
 
@@ -149,8 +162,11 @@ class Outbox:
         messages are not published and stay in the table. E-mail is added to ``django.core.mail.outbox``
         instead of being sent, and incoming webhooks are passed to their consumers.
 
+        Topics that are routed to the database publisher get their deliveries, which are run too.
+
         ``twice``, ``late``, ``out_of_order`` and ``failing_first`` simulate delivery problems that
-        occur in production. You can combine them.
+        occur in production. You can combine them. With any of them, no deliveries are created and
+        the consumers are called directly.
 
         :param publisher: The publisher to use. By default, the consumers in this process are called
             directly, regardless of the ``OUTBOX`` setting, so that a test cannot reach a broker by
@@ -177,14 +193,31 @@ class Outbox:
             failing_first=failing_first,
         )
         own = _publishers_for_documents(recorder, is_local=publisher is None)
+        settings = _for_draining(outbox_settings())
+        is_simulating = twice or late or out_of_order or failing_first
+        aliases = [] if publisher is not None or is_simulating else database_publishers()
+        if aliases:
+            settings = only_to(settings, aliases)
+            own |= {each: recorder.beside(DatabasePublisher(each, _LOCAL)) for each in aliases}
+            for alias in settings.routes.of_kind(*EVENT_KINDS).publishers:
+                if alias in aliases:
+                    own[alias].published = recorder.published
+        deliveries = None
+        if aliases or isinstance(publisher, DatabasePublisher):
+            store_consumers(routed_consumers() if aliases else all_consumers())
+            deliveries = DrainedDeliveries(recorder.failures)
         with _raised_by_consumers() as errors:
             relay = Relay(
                 database_for(outbox_alias()),
-                settings=_for_draining(outbox_settings()),
+                settings=settings,
                 publisher_for=lambda alias: own.get(alias, recorder),
             )
             relay.drain()
-            while self._leave_to_relays() or recorder.deliver_held():
+            while (
+                self._leave_to_relays()
+                or recorder.deliver_held()
+                or (deliveries and deliveries.run())
+            ):
                 relay.drain()
         if recorder.failures and not allow_failures:
             text = "Messages were not published:\n" + "\n".join(recorder.failures)
@@ -192,20 +225,19 @@ class Outbox:
         return recorder.published
 
     def make_due(self) -> int:
-        """Make all scheduled messages and all messages that wait for a retry due now.
+        """Make all scheduled messages, and all messages and deliveries that wait for a retry, due now.
 
-        :returns: The number of messages that were changed.
+        :returns: The number of messages and deliveries that were changed.
         """
-        return (
-            self._rows()
-            .pending()
-            .filter(available_at__gt=DatabaseNow())
-            .update(available_at=DatabaseNow())
+        return sum(
+            rows.filter(available_at__gt=DatabaseNow()).update(available_at=DatabaseNow())
+            for rows in (self._rows().pending(), Delivery.objects.using(outbox_alias()).open())
         )
 
     def clear(self) -> None:
-        """Delete all messages and ``MessageKey`` rows from the database, and empty ``locmem.outbox``."""
+        """Delete all messages, deliveries and ``MessageKey`` rows, and empty ``locmem.outbox``."""
         self._rows().delete()
+        Delivery.objects.using(outbox_alias()).delete()
         MessageKey.objects.using(outbox_alias()).delete()
         locmem.outbox.clear()
 
@@ -307,7 +339,7 @@ class ScriptedPublisher(InProcessPublisher):
         return "scripted" if self.is_down else ""
 
 
-def _publishers_for_documents(recorder: _Recorder, *, is_local: bool) -> dict[str, Publisher]:
+def _publishers_for_documents(recorder: _Recorder, *, is_local: bool) -> dict[str, _Recorder]:
     """Return the publishers, by alias, that capture e-mail and keep incoming webhooks from a test's publisher."""
     routes = outbox_settings().routes
     wrapped: dict[str, Publisher] = {
@@ -364,6 +396,7 @@ class _Recorder(InProcessPublisher):
         failing_first: bool,
     ) -> None:
         self._publisher = publisher
+        self.creates_deliveries = creates_deliveries(publisher)
         self._twice, self._late = twice, late
         self._out_of_order, self._failing_first = out_of_order, failing_first
         self._held: list[Message] = []

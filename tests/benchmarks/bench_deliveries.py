@@ -168,7 +168,10 @@ def claim(options):
     ):
         empty()
         own, paused = destination(), destination("paused")
-        sql("UPDATE django_outbox_destination SET not_before = now() + INTERVAL '1 day' WHERE id = %s", paused)
+        sql(
+            "UPDATE django_outbox_destination SET not_before = now() + INTERVAL '1 day' WHERE id = %s",
+            paused,
+        )
         due = due or "now() + CASE WHEN n <= 1000 THEN INTERVAL '1 day' ELSE INTERVAL '0' END"
         if status:
             sql(
@@ -187,7 +190,9 @@ def claim(options):
 
 def claim_time():
     store, began = store_for(), time.perf_counter()
-    [lane] = [each for each in store.survey("consumer", ["bench", "paused"]).lanes if each.due_in <= 0]
+    [lane] = [
+        each for each in store.survey("consumer", ["bench", "paused"]).lanes if each.due_in <= 0
+    ]
     claimed = store.claim(lane, 100, 10**7, Lease.new(timedelta(minutes=1), "bench"))
     seconds = time.perf_counter() - began
     assert len(claimed) == 100

@@ -8,7 +8,9 @@ from django.test import override_settings
 
 from django_outbox.django_tasks.calls import register_consumer
 
-override_settings(TASKS={"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}).enable()
+override_settings(
+    TASKS={"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
+).enable()
 register_consumer()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from argparse import ArgumentParser, ArgumentTypeError
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +15,10 @@ from django.db import connections
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.deliveries.destinations import routed_consumers
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.runners import drain_together, run_together
+from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.process import (
@@ -22,7 +26,10 @@ from django_outbox.management.process import (
     add_metrics_arguments,
     console_log,
     metrics_port,
+    positive,
+    task_consumer,
 )
+from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import (
@@ -34,9 +41,11 @@ from django_outbox.relay.health import (
 )
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals
+from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail, without_mail
 from django_outbox.routing import (
     DJANGO_TASKS,
+    EVENT_KINDS,
     EVERY_TOPIC,
     TopicSelection,
     fitting_topic,
@@ -61,7 +70,7 @@ class Command(ProcessCommand):
             "--database", choices=list(connections), help="The alias of the outbox's database."
         )
         parser.add_argument(
-            "--batch-size", type=_positive, help="The maximum number of messages in one batch."
+            "--batch-size", type=positive, help="The maximum number of messages in one batch."
         )
         served = parser.add_mutually_exclusive_group()
         served.add_argument(
@@ -102,10 +111,11 @@ class Command(ProcessCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         runs_tasks = options["tasks"] is not None
         try:
-            settings = outbox_settings()
+            settings, alias = outbox_settings(), options["database"] or outbox_alias()
+            workers = _task_workers(alias, options["tasks"]) if runs_tasks else None
             if options["batch_size"] is not None:
                 settings = replace(settings, batch_size=options["batch_size"])
-            elif runs_tasks:
+            elif runs_tasks and (workers is None or _runs_handlers(settings, _topics(options))):
                 settings = replace(settings, batch_size=1)
             with (
                 console_log(self.stderr, options["verbosity"]),
@@ -116,15 +126,19 @@ class Command(ProcessCommand):
                 _watchers(options, settings, probes) as watchers,
             ):
                 relay = RelayWithMail(
-                    database_for(options["database"] or outbox_alias()),
+                    database_for(alias),
                     settings,
                     topics=_topics(options),
                     by_priority=runs_tasks,
                     watcher=lambda condition: [watch(condition) for watch in watchers],
                     probes=probes,
                 )
+                if workers:
+                    workers.store_consumers()
                 if options["once"]:
-                    self._drain(relay, stop)
+                    self._drain(relay, stop, workers)
+                elif workers:
+                    run_together([workers, RelayRunner(relay)], stop)
                 else:
                     relay.run(stop)
         except ImproperlyConfiguredOutbox as error:
@@ -132,8 +146,12 @@ class Command(ProcessCommand):
         finally:
             close_publishers()
 
-    def _drain(self, relay: Relay, stop: Stop) -> None:
-        totals = relay.drain(stop=stop)
+    def _drain(self, relay: Relay, stop: Stop, workers: DeliveryWorkers | None) -> None:
+        if workers:
+            drain_together([RelayRunner(relay), workers], stop)
+        else:
+            relay.drain(stop=stop)
+        totals = relay.totals
         self.stdout.write(f"{totals}." if totals.claimed else "Nothing was claimed.")
         if stop.is_set:
             raise CommandError(f"Stopped by {stop.reason} before everything was published.")
@@ -141,6 +159,19 @@ class Command(ProcessCommand):
             raise CommandError(
                 "Some due messages could not be published. See the log for the reasons."
             )
+
+
+def _task_workers(alias: str, queues: Sequence[str]) -> DeliveryWorkers | None:
+    """Return a worker for the deliveries of Django tasks, or None if no task is routed to the database."""
+    if all(each.name != TASK_CONSUMER for each in routed_consumers()):
+        return None
+    return DeliveryWorkers(alias, [task_consumer(queues)], task_queues=queues)
+
+
+def _runs_handlers(settings: OutboxSettings, topics: TopicSelection) -> bool:
+    """Return whether some of the topics go to a local publisher, which calls their consumers in the relay."""
+    aliases = settings.routes.of_kind(*EVENT_KINDS).publishers_of(topics)
+    return any(isinstance(publisher_for(each), LocalPublisher) for each in aliases)
 
 
 def _probes(options: Mapping[str, Any], settings: OutboxSettings) -> BrokerProbes:
@@ -173,12 +204,6 @@ def _topics(options: Mapping[str, Any]) -> TopicSelection:
         queues = [fitting_topic(DJANGO_TASKS, queue) for queue in options["tasks"]]
         return TopicSelection.only(f"{topic}.#" for topic in queues or [DJANGO_TASKS])
     return TopicSelection.only(options["topics"]) if options["topics"] else EVERY_TOPIC
-
-
-def _positive(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise ArgumentTypeError("must be a number above 0")
-    return int(text)
 
 
 def _pattern(text: str) -> str:

@@ -1,0 +1,63 @@
+"""How ``outbox.drain()`` runs the database transport."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import closing
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+from django_outbox.conf import OutboxSettings
+from django_outbox.consumers.delivery import retry_policy
+from django_outbox.consumers.policy import Failed
+from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.workers import DeliveryWorkers
+from django_outbox.messages import Message
+from django_outbox.relay.process import Stop
+from django_outbox.routing import Route, Routes
+from django_outbox.signals import consumer_failed
+
+#: The longest delay that a consumer can declare.
+_NOT_IN_A_TEST = timedelta(days=30)
+
+
+def only_to(settings: OutboxSettings, aliases: Collection[str]) -> OutboxSettings:
+    """Return settings in which a route that names one of these publishers names no other."""
+
+    def narrowed(route: Route) -> Route:
+        alias = next((each for each in route.publishers if each in aliases), None)
+        return route if alias is None else replace(route, publisher=alias, other_publishers=())
+
+    return replace(settings, routes=Routes(tuple(map(narrowed, settings.routes.routes))))
+
+
+class DrainedDeliveries:
+    """Runs the due deliveries in the calling thread, and describes each failed attempt in ``failures``."""
+
+    def __init__(self, failures: list[str]) -> None:
+        consumers = [_retrying_after(each, _NOT_IN_A_TEST) for each in all_consumers()]
+        self._workers = DeliveryWorkers(outbox_alias(), consumers)
+        self._failures = failures
+
+    def run(self) -> bool:
+        """Run the deliveries that are due, and return whether there were any."""
+        consumer_failed.connect(self._note_failure)
+        try:
+            with closing(Stop()) as stop:
+                return self._workers.run_due(stop) > 0
+        finally:
+            consumer_failed.disconnect(self._note_failure)
+
+    def _note_failure(
+        self, consumer: Consumer, message: Message, failed: Failed, **kwargs: Any
+    ) -> None:
+        self._failures.append(
+            f"  {message.topic} {message.id} consumer {consumer.name!r}: {failed.full_reason}"
+        )
+
+
+def _retrying_after(consumer: Consumer, delay: timedelta) -> Consumer:
+    attempts = retry_policy(consumer).max_attempts
+    return replace(consumer, max_attempts=attempts, retry=(delay,) if attempts > 1 else ())
