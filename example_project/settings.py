@@ -4,6 +4,9 @@ With nothing set it runs on SQLite, and the relay hands events to the consumers 
 Two variables make a service of it: ``DATABASE_URL`` (PostgreSQL, MySQL, MariaDB or MongoDB) and
 ``OUTBOX_BROKER_URL`` (RabbitMQ) or ``OUTBOX_KAFKA_SERVERS`` (Kafka). With both,
 ``OUTBOX_PUBLISHED_BY=debezium`` does without a relay.
+
+``SEND_RECEIPTS=true`` mails a receipt for each payment, which the relay prints on its console.
+``STRIPE_WEBHOOK_SECRET`` records payments from Stripe's webhooks at ``/webhooks/stripe/``.
 """
 
 from __future__ import annotations
@@ -146,6 +149,30 @@ elif kafka_servers := env.list("OUTBOX_KAFKA_SERVERS", default=[]):
             "SERVERS": kafka_servers,
             "TOPICS": EXCHANGE,
             "QUEUES": QUEUES,
+        }
+    }
+
+SEND_RECEIPTS = env.bool("SEND_RECEIPTS", default=False)
+if SEND_RECEIPTS:
+    # Mail commits with its transaction. Name Django's SMTP backend instead to really send it.
+    console = "django.core.mail.backends.console.EmailBackend"
+    if django.VERSION >= (6, 1):
+        MAILERS = {
+            "default": {"BACKEND": "django_outbox.mail.EmailBackend", "OPTIONS": {"using": "real"}},
+            "real": {"BACKEND": console},
+        }
+    else:
+        EMAIL_BACKEND = "django_outbox.mail.EmailBackend"
+        OUTBOX["MAIL"] = {"BACKEND": console}
+
+STRIPE_WEBHOOK_SECRET = env.str("STRIPE_WEBHOOK_SECRET", default="")
+OUTBOX_WEBHOOKS: dict[str, Any] = {}
+if STRIPE_WEBHOOK_SECRET:
+    INSTALLED_APPS = list(dict.fromkeys([*INSTALLED_APPS, "django_outbox.webhooks"]))
+    OUTBOX_WEBHOOKS["INCOMING"] = {
+        "stripe": {
+            "VERIFIER": "django_outbox.webhooks.incoming.Stripe",
+            "SECRETS": [STRIPE_WEBHOOK_SECRET],
         }
     }
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from decimal import Decimal
 
+from django.conf import settings
+from django.core.mail import send_mail
 from django.utils import timezone
 
 from django_outbox import enqueue
@@ -66,6 +68,10 @@ def record_payment(invoice_id: int) -> Invoice:
         currency=invoice.currency,
     )
     enqueue(event, aggregate=invoice, sequence=invoice.version)
+    if settings.SEND_RECEIPTS:
+        # Like the event, the mail is sent only if this transaction commits.
+        text = f"We have received {invoice.total} {invoice.currency}. Thank you!"
+        send_mail(f"Receipt for {invoice}", text, "billing@example.com", [invoice.customer.email])
     return invoice
 
 

@@ -48,6 +48,30 @@ def test_the_example_passes_its_tests_on_sqlite(tmp_path: Path) -> None:
     assert "OK" in manage_well("test", "example_project", DATABASE_URL=url)
 
 
+STRIPE = """
+from django.test import Client
+from django_outbox.webhooks.incoming.testing import post_webhook
+from example_project.billing.demo import draft
+from example_project.billing.services import issue_invoice
+
+event = {"data": {"object": {"metadata": {"invoice": issue_invoice(draft().pk).number}}}}
+client = Client(headers={"host": "localhost"})
+for _ in range(2):
+    post_webhook(client, "/webhooks/stripe/", "payment_intent.succeeded", event, event_id="evt_1")
+"""
+
+
+def test_a_repeated_webhook_from_stripe_causes_one_receipt(tmp_path: Path) -> None:
+    variables = {
+        "DATABASE_URL": f"sqlite:///{tmp_path / 'db.sqlite3'}",
+        "SEND_RECEIPTS": "true",
+        "STRIPE_WEBHOOK_SECRET": "whsec_example",
+        "OUTBOX_PUBLISH_ON_COMMIT": "true",
+    }
+    manage_well("migrate", **variables)
+    assert manage_well("shell", "-c", STRIPE, **variables).count("Subject: Receipt for") == 1
+
+
 def test_the_example_passes_its_tests_on_postgresql() -> None:
     services.require(services.POSTGRESQL_URL, "PostgreSQL")
     # Django makes a database of its own for the tests: this name with "test_" before it.
