@@ -474,7 +474,7 @@ def forget(declared: Consumer, messages: Sequence[Message]) -> None:
             for each in filter(_has_sequence, received) if declared.drop_stale else ():
                 kind, identifier = _aggregate(each)
                 _cursors(alias, name).filter(
-                    aggregate_type=kind, aggregate_id=identifier, sequence=each.sequence
+                    aggregate_type=kind, aggregate_id=identifier, sequence=each.sequence or 0
                 ).update(sequence=F("sequence") - 1)
             ids = {
                 each for message in received for each in (message.id, message.unbound_id) if each

@@ -21,7 +21,9 @@ from django_outbox.models import Delivery, DeliveryStatus
 
 __all__ = ["cancel", "delete", "discard", "requeue", "reset"]
 
-_OPEN: Final = Q(status__in=[DeliveryStatus.PENDING, DeliveryStatus.BLOCKED])
+_OPEN_STATUSES: Final = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
+_OPEN: Final = Q(status__in=_OPEN_STATUSES)
+_BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 _NOT_RUNNING: Final = Q(is_running=False) | Q(lease_expires_at__lte=DatabaseNow())
 #: Clearing the token fences off a worker that has claimed the delivery.
 _COMMON: Final[dict[str, Any]] = {
@@ -87,17 +89,31 @@ def delete(deliveries: QuerySet[Delivery]) -> int:
     A finished delivery is what keeps a repeated fan-out from creating it again, so keep it for as long as its
     message is pending in the outbox.
     """
-    database, count = store_for(deliveries.db).database, 0
-    blocking = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+    count = 0
     for chunk in _chunks(deliveries.filter(~_OPEN)):
-        discard(chunk.filter(blocking))
-        _unblock(chunk)
-        with database.transaction():
-            gone = chunk.filter(~_OPEN, ~blocking, may_unblock=False).select_for_update()
-            ids = list(gone.values_list("id", flat=True))
-            Delivery.objects.using(database.alias).filter(id__in=ids).only("id").delete()
-            count += len(ids)
+        deleted, has_rest = _delete_unless_awaited(chunk)
+        if has_rest:
+            discard(chunk.filter(_BLOCKING))
+            _unblock(chunk)
+            deleted += _delete_unless_awaited(chunk)[0]
+        count += deleted
     return count
+
+
+def _delete_unless_awaited(chunk: QuerySet[Delivery]) -> tuple[int, bool]:
+    """Delete the finished deliveries that no successor waits for. Return their number and whether others remain."""
+    database = store_for(chunk.db).database
+    is_awaited = Case(When(_BLOCKING | Q(may_unblock=True), then=True), default=False)
+    locked = chunk.select_for_update().order_by("id").values_list("id", "status", is_awaited)
+
+    def delete_rows() -> tuple[int, bool]:
+        with database.transaction():
+            finished = [row for row in locked.all() if row[1] not in _OPEN_STATUSES]
+            ids = [row_id for row_id, _, awaited in finished if not awaited]
+            Delivery.objects.using(database.alias).filter(id__in=ids).only("id").delete()
+        return len(ids), len(ids) < len(finished)
+
+    return database.retrying(delete_rows)
 
 
 def _update(deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) -> int:
