@@ -19,7 +19,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
-from tests.support.threads import elsewhere
+from tests.support.threads import elsewhere, wait_until
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
@@ -205,6 +205,25 @@ def test_deliveries_are_still_forwarded_after_the_route_has_changed(brokers, out
     outbox_settings(ROUTES=[("#", {"publisher": "a"})])
     Relay().drain()
     assert publisher_for("a").confirmed == [1]
+
+
+def test_a_slow_publisher_in_the_relays_thread_keeps_its_lease(
+    brokers, outbox_settings, monkeypatch
+):
+    outbox_settings(LEASE=0.6, CONFIRM_TIMEOUT=0.1)
+    monkeypatch.setattr(Broker, "supports_concurrent_publish", False)
+    a = publisher_for("a")
+
+    def outlast_the_lease(numbers):
+        if numbers == [1]:
+            second = to("a")[1].pk
+            waiting = Delivery.objects.filter(pk=second, lease_token=None, is_running=False)
+            wait_until(waiting.exists, "the waiting delivery is released")
+
+    a.before = outlast_the_lease
+    put(1, 2, aggregate="x")
+    assert Relay().drain().is_clean
+    assert a.confirmed == [1, 2]
 
 
 def test_a_test_drains_each_message_once(brokers):

@@ -9,7 +9,8 @@ from django.db import connection, transaction
 
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.batches import Batch
-from django_outbox.models import OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.publishers import locmem
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
@@ -56,6 +57,32 @@ def breaker_lines(caplog):
 
 def all_published():
     return not OutboxMessage.objects.exclude(status="published").exists()
+
+
+@pytest.mark.parametrize("trouble", ["refuse", "stall"])
+def test_the_other_publishers_of_a_route_do_not_wait_for_a_broker(
+    database, rabbitmq, settings, running, trouble
+):
+    exchange = rabbitmq.exchange()
+    queue = rabbitmq.queue(exchange)
+    with rabbitmq.proxy() as proxy:
+        outbox = rabbitmq_outbox(rabbitmq.through(proxy), exchange, BATCH_SIZE=20, BREAKER_CAP=0.5)
+        outbox["PUBLISHERS"]["other"] = {
+            "BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"
+        }
+        settings.OUTBOX = {**outbox, "ROUTES": [("#", {"publisher": ["default", "other"]})]}
+        rows = enqueued(1)
+        running(Relay())
+        wait_until(lambda: Delivery.objects.done().count() == 2, "both have the first message")
+        getattr(proxy, trouble)()
+        rows += enqueued(200)
+        wait_until(lambda: len(locmem.outbox) == len(rows), "the other publisher has everything")
+        assert Delivery.objects.done().filter(destination__name="default").count() == 1
+        (proxy.accept if trouble == "refuse" else proxy.flow)()
+        wait_until(lambda: not Delivery.objects.open().exists(), "the broker has everything")
+    assert set(rabbitmq.ids(queue)) == {each.message_id for each in rows}
+    assert len(locmem.outbox) == len(rows)
+    assert set(Delivery.objects.values_list("status", "attempts")) == {("done", 1)}
 
 
 @pytest.mark.parametrize("trouble", ["refuse", "stall", "cut"])
