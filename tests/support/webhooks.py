@@ -75,10 +75,8 @@ def place(account="a", n=1, topic="order.placed", **options):
 def send():
     """Relay and send everything that is due, and return the number of requests."""
     Relay().drain()
-    sender = Sender()
     with closing(Stop()) as stop:
-        sender.run(stop, until_empty=True)
-    return sender.sent
+        return Sender().run_due(stop)
 
 
 @contextmanager

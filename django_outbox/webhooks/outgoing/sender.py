@@ -59,6 +59,8 @@ _FAIR_TURN: Final = 2.0
 _SHORT_WAIT: Final = 1.0
 #: The most endpoints that are leased in one loop iteration.
 _NEW_TURNS: Final = 50
+#: How often a sender that runs only once tries to reconnect to the database.
+_PATIENCE: Final = 4
 
 
 class Sender:
@@ -100,7 +102,8 @@ class Sender:
     def run(self, stop: Stop, *, until_empty: bool = False) -> None:
         """Send until ``stop`` is set, and then let the requests in flight end within ``SHUTDOWN_TIMEOUT``.
 
-        With ``until_empty``, also return when no endpoint is due. A database outage is waited out.
+        A database outage is waited out. With ``until_empty``, return when no endpoint is due, and raise the
+        database's error if an outage lasts for more than a few seconds.
         """
         self._until_empty, self._is_idle, self._look_at = until_empty, False, 0.0
         self._database.notice_lost_server()
@@ -115,6 +118,12 @@ class Sender:
             deadline = monotonic() + self._outbox.shutdown_timeout.total_seconds()
             while self._turns and monotonic() < deadline and self._step(is_stopping=True):
                 pass
+
+    def run_due(self, stop: Stop) -> int:
+        """Send what is due now, and return the number of requests."""
+        before = self.sent
+        self.run(stop, until_empty=True)
+        return self.sent - before
 
     def _step(self, *, is_stopping: bool) -> bool:
         """Run one loop iteration, including its sleep. Return False if the database is down."""
@@ -135,7 +144,7 @@ class Sender:
             self._outages = 0
             self._sleep(is_stopping)
         except DatabaseError as error:
-            if not is_transient(error):
+            if not is_transient(error) or (self._until_empty and self._outages >= _PATIENCE):
                 raise
             if not self._outages:
                 logger.warning(

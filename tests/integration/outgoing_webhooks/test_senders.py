@@ -169,3 +169,9 @@ def test_the_command_sends_what_is_due(endpoint, receiver, tmp_path):
     call_command("outbox_webhooks", "--once", "--liveness-file", tmp_path / "alive", verbosity=0)
     assert len(receiver.requests) == 1
     assert not (tmp_path / "alive").exists()
+
+
+def test_one_process_can_relay_and_send(endpoint, receiver):
+    endpoint(), place()
+    call_command("outbox_consume", "--relay", "--once", verbosity=0)
+    assert len(receiver.requests) == 1

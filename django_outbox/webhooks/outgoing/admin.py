@@ -1,0 +1,466 @@
+"""The admin pages for endpoints and for the attempt log.
+
+While a tenant is active, they show only the endpoints of that tenant.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+from uuid import UUID
+
+from django import forms
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied, ValidationError
+from django.db.models import QuerySet
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path, reverse
+from django.utils.decorators import method_decorator
+from django.utils.html import format_html
+from django.utils.translation import gettext, ngettext
+from django.utils.translation import gettext_lazy as _
+from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
+
+from django_outbox.admin.base import ReadOnlyAdmin, ThemedActionForm
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.connecting import outside_transactions
+from django_outbox.encryption.tenancy import configured
+from django_outbox.models import Delivery
+from django_outbox.tenants import current_tenant
+from django_outbox.webhooks.outgoing import endpoints as api
+from django_outbox.webhooks.outgoing.forms import EndpointForm, ReplayForm, RotationForm
+from django_outbox.webhooks.outgoing.models import Attempt, Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.policy import ErrorClass
+from django_outbox.webhooks.outgoing.schedule import pending_deliveries
+
+if TYPE_CHECKING:
+    from django.urls import URLPattern
+
+    _ModelAdmin = admin.ModelAdmin[Endpoint]
+else:
+    _ModelAdmin = admin.ModelAdmin
+
+_APP: Final = "django_outbox_webhooks"
+#: Deliveries are counted up to this number.
+_COUNTED: Final = 10_000
+#: The most events that one use of the action resends.
+_MOST_RESENT: Final = 500
+
+
+def _may(request: HttpRequest, what: str) -> bool:
+    return request.user.has_perm(f"{_APP}.{what}_endpoint")
+
+
+def _visible_endpoints() -> QuerySet[Endpoint]:
+    endpoints = Endpoint.objects.using(outbox_alias()).defer("url", "secret", "old_secrets")
+    tenant = current_tenant()
+    return endpoints if tenant is None else endpoints.filter(tenant=tenant)
+
+
+def _counted(deliveries: QuerySet[Delivery]) -> str:
+    count = deliveries.using(outbox_alias()).order_by()[:_COUNTED].count()
+    return f"{count:,}{'+' * (count == _COUNTED)}"
+
+
+def _test(endpoint: Endpoint, form: Any) -> str:
+    return gettext("The test event %(id)s is queued. Its result appears under Attempts.") % {
+        "id": api.send_test_event(endpoint)
+    }
+
+
+def _replay(endpoint: Endpoint, form: ReplayForm) -> str:
+    count = api.replay_events(endpoint, **form.cleaned_data)
+    return ngettext("%(count)d event is queued.", "%(count)d events are queued.", count) % {
+        "count": count
+    }
+
+
+def _state_change(change: Callable[[Endpoint], bool]) -> Callable[[Endpoint, Any], str]:
+    def apply(endpoint: Endpoint, form: Any) -> str:
+        change(endpoint)
+        state = EndpointState(endpoint.state).label
+        return gettext("Endpoint %(id)s is %(state)s.") % {"id": endpoint.pk, "state": state}
+
+    return apply
+
+
+@dataclass(frozen=True)
+class _Operation:
+    """A button on an endpoint's page, and the page that confirms it."""
+
+    label: Any
+    explanation: Any
+    apply: Callable[[Endpoint, Any], str]
+    """Returns a message for the user, or the secret if the permission is ``reveal``."""
+    states: tuple[str, ...] = tuple(EndpointState)
+    permission: str = "operate"
+    form: type[forms.Form] = forms.Form
+
+
+_ACTIVE, _PAUSED, _DISABLED = EndpointState
+_OPERATIONS: Final = {
+    "test": _Operation(
+        _("Send a test event"),
+        _("Only this endpoint receives the event, which has the type webhook-endpoint.test."),
+        _test,
+        (_ACTIVE,),
+    ),
+    "pause": _Operation(
+        _("Pause"),
+        _("Events wait while the endpoint is paused, and are sent when you resume it."),
+        _state_change(api.pause_endpoint),
+        (_ACTIVE,),
+    ),
+    "resume": _Operation(
+        _("Resume"),
+        _(
+            "Waiting events are sent. Events that a disabled endpoint missed are sent only if you replay them."
+        ),
+        _state_change(api.resume_endpoint),
+        (_PAUSED, _DISABLED),
+    ),
+    "disable": _Operation(
+        _("Disable"),
+        _("Waiting and new events are recorded as missed. You can replay them for a limited time."),
+        _state_change(api.disable_endpoint),
+        (_ACTIVE, _PAUSED),
+    ),
+    "replay": _Operation(
+        _("Replay"),
+        _(
+            "The events that this endpoint missed are sent under their original ids. Leave a time empty for no limit."
+        ),
+        _replay,
+        (_ACTIVE, _PAUSED),
+        form=ReplayForm,
+    ),
+    "secret": _Operation(
+        _("Show the secret"),
+        _(
+            "Whoever knows the secret can forge requests to this endpoint. The history records that you saw it."
+        ),
+        lambda endpoint, form: str(endpoint.secret),
+        permission="reveal",
+    ),
+    "rotate": _Operation(
+        _("Rotate the secret"),
+        _("During the overlap, requests are signed with both the current and the new secret."),
+        lambda endpoint, form: api.rotate_secret(endpoint, **form.arguments()),
+        permission="reveal",
+        form=RotationForm,
+    ),
+}
+
+
+class EndpointAdmin(_ModelAdmin):
+    """The admin for endpoints.
+
+    The buttons need the permission ``operate_endpoint``, secrets need ``reveal_endpoint``, and personal fields
+    need ``grant_endpoint``. A user who may only view an endpoint sees its host, but not its URL.
+    """
+
+    form = EndpointForm
+    action_form = ThemedActionForm
+    list_display = ("__str__", "owner", "description", "state", "failing_since", "last_error")
+    list_filter = ("state", "is_failing")
+    search_fields = ("owner__exact", "description")
+    search_help_text = _("Search by owner or description.")
+    ordering = ("-pk",)
+    actions = ("pause", "resume", "send_test_event")
+    show_facets = admin.ShowFacets.NEVER
+
+    class Media:
+        css = {"all": ["django_outbox/admin.css"]}
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Endpoint]:
+        """Return the endpoints from the outbox's database, without decrypting anything."""
+        return _visible_endpoints().order_by(*self.ordering)
+
+    def get_list_display(self, request: HttpRequest) -> Any:
+        """Add the tenant if the list can have endpoints of several tenants."""
+        return (
+            *self.list_display,
+            *["tenant"] * (configured() is not None and not current_tenant()),
+        )
+
+    def get_fieldsets(self, request: HttpRequest, obj: Endpoint | None = None) -> Any:
+        """Return the settings, and for a saved endpoint its status too."""
+        sees_url = obj is None or self._may_change_url(request, obj)
+        main = ("owner", "description", "url" if sees_url else "host", "topics", "personal_fields")
+        status = ("state", "disabled_reason", "failing_since", "last_error", "waiting", "missed")
+        return [
+            (None, {"fields": main}),
+            *([(_("Status"), {"fields": status})] if obj else []),
+            (_("Order and limits"), {"fields": ("ordered", "max_concurrency", "rate_limit")}),
+        ]
+
+    def get_readonly_fields(self, request: HttpRequest, obj: Endpoint | None = None) -> Any:
+        """Return the fields that this user cannot change."""
+        return (
+            *(
+                "host",
+                "state",
+                "disabled_reason",
+                "failing_since",
+                "last_error",
+                "waiting",
+                "missed",
+            ),
+            *["owner"] * (obj is not None),
+            *["personal_fields"] * (not _may(request, "grant")),
+        )
+
+    def get_form(self, request: HttpRequest, obj: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Return the form, without the URL if the page does not show it."""
+        form = super().get_form(request, obj, *args, **kwargs)
+        if obj is not None and not self._may_change_url(request, obj):
+            form.base_fields.pop("url", None)
+        return form
+
+    def _may_change_url(self, request: HttpRequest, endpoint: Endpoint) -> bool:
+        # Whoever can change the URL can read what is sent to it.
+        is_granting = bool(endpoint.personal_fields) and not _may(request, "grant")
+        return self.has_change_permission(request, endpoint) and not is_granting
+
+    @method_decorator(sensitive_post_parameters("url"))
+    @sensitive_variables()
+    def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Show or save the form, and keep the URL out of error reports."""
+        return super().changeform_view(request, *args, **kwargs)
+
+    def render_change_form(
+        self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
+    ) -> HttpResponse:
+        """Add the buttons that apply to the endpoint."""
+        if endpoint := context["original"]:
+            context["buttons"] = [
+                (each.label, self._address("operate", endpoint.pk, name))
+                for name, each in _OPERATIONS.items()
+                if endpoint.state in each.states and _may(request, each.permission)
+            ]
+            if self.admin_site.is_registered(Attempt) and request.user.has_perm(
+                f"{_APP}.view_attempt"
+            ):
+                log = reverse(f"admin:{_APP}_attempt_changelist", current_app=self.admin_site.name)
+                context["buttons"].append((_("Attempts"), f"{log}?endpoint={endpoint.pk}"))
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    def save_model(self, request: HttpRequest, obj: Endpoint, form: Any, change: bool) -> None:
+        """Save through the Python API, which leaves alone the columns that senders write."""
+        if not change:
+            obj.pk = api.create_endpoint(**form.values_to_save()).pk
+        elif values := form.values_to_save():
+            api.update_endpoint(obj, **values)
+
+    def delete_model(self, request: HttpRequest, obj: Endpoint) -> None:
+        """Delete the endpoint with its deliveries and attempts."""
+        api.delete_endpoint(obj)
+
+    def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
+        """Delete the endpoints with their deliveries and attempts."""
+        for endpoint in queryset:
+            api.delete_endpoint(endpoint)
+
+    @admin.display(description=_("host"))
+    def host(self, endpoint: Endpoint) -> str:
+        """Return the host of the URL. The rest may contain a token."""
+        return urlsplit(str(endpoint.url)).hostname or ""
+
+    @admin.display(description=_("waiting events"))
+    def waiting(self, endpoint: Endpoint) -> str:
+        """Return the number of events that are due or wait for a retry."""
+        return _counted(pending_deliveries(endpoint.pk))
+
+    @admin.display(description=_("missed events"))
+    def missed(self, endpoint: Endpoint) -> str:
+        """Return the number of events that only a replay would send."""
+        return _counted(Delivery.objects.dead().filter(destination_id=endpoint.pk))
+
+    def has_operate_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may use the list's actions."""
+        return _may(request, "operate")
+
+    @admin.action(description=_("Pause the selected endpoints"), permissions=["operate"])
+    def pause(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
+        """Pause the active endpoints."""
+        self._apply_to_all(request, queryset, "pause")
+
+    @admin.action(description=_("Resume the selected endpoints"), permissions=["operate"])
+    def resume(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
+        """Resume the paused and the disabled endpoints."""
+        self._apply_to_all(request, queryset, "resume")
+
+    @admin.action(
+        description=_("Send a test event to the selected endpoints"), permissions=["operate"]
+    )
+    def send_test_event(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
+        """Queue a test event for each active endpoint."""
+        self._apply_to_all(request, queryset, "test")
+
+    def _apply_to_all(self, request: HttpRequest, queryset: QuerySet[Endpoint], name: str) -> None:
+        operation, count = _OPERATIONS[name], 0
+        for endpoint in queryset.filter(state__in=operation.states):
+            with suppress(ValidationError):  # Its state has just changed.
+                operation.apply(endpoint, None)
+                self.log_change(request, endpoint, str(operation.label))
+                count += 1
+        text = ngettext(
+            "%(action)s: %(count)d endpoint.", "%(action)s: %(count)d endpoints.", count
+        )
+        level = messages.SUCCESS if count else messages.WARNING
+        self.message_user(request, text % {"action": operation.label, "count": count}, level)
+
+    def get_urls(self) -> list[URLPattern]:
+        """Add the page that confirms an operation."""
+
+        def view(request: HttpRequest, pk: int, name: str) -> HttpResponse:
+            return self._operate(request, pk, name)
+
+        # A replay commits in chunks.
+        guarded = self.admin_site.admin_view(outside_transactions(view))
+        own = path("<int:pk>/operate/<slug:name>/", guarded, name=f"{_APP}_endpoint_operate")
+        return [own, *super().get_urls()]
+
+    @sensitive_variables()
+    def _operate(self, request: HttpRequest, pk: int, name: str) -> HttpResponse:
+        operation = _OPERATIONS.get(name)
+        if operation is None:
+            raise Http404
+        if not (self.has_view_permission(request) and _may(request, operation.permission)):
+            raise PermissionDenied
+        endpoint = self.get_object(request, str(pk))
+        if endpoint is None:
+            raise Http404
+        form, secret = operation.form(request.POST if request.method == "POST" else None), ""
+        if form.is_valid():
+            try:
+                answer = operation.apply(endpoint, form)
+            except ValidationError as error:
+                form.add_error(None, error)
+            else:
+                self.log_change(request, endpoint, str(operation.label))
+                if operation.permission != "reveal":
+                    self.message_user(request, answer, messages.SUCCESS)
+                    return HttpResponseRedirect(self._address("change", pk))
+                secret = answer  # Not a message, because messages can be stored in cookies.
+        request.current_app = self.admin_site.name
+        context = self.admin_site.each_context(request) | {
+            "opts": self.opts,
+            "media": self.media,
+            "title": operation.label,
+            "subtitle": str(endpoint),
+            "explanation": operation.explanation,
+            "form": form,
+            "secret": secret,
+            "back": self._address("change", pk),
+        }
+        return TemplateResponse(request, f"admin/{_APP}/endpoint/operate.html", context)
+
+    def _address(self, page: str, *args: object) -> str:
+        return reverse(f"admin:{_APP}_endpoint_{page}", args=args, current_app=self.admin_site.name)
+
+
+class ResultFilter(admin.SimpleListFilter):
+    """Filters attempts by success or by the class of their error."""
+
+    title = _("result")
+    parameter_name = "result"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+        """Return a choice for successes, one for all failures, and one for each class of error."""
+        classes = [(each.value, each.value) for each in ErrorClass]
+        return [("succeeded", _("succeeded")), ("failed", _("failed")), *classes]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Return the attempts with the selected result."""
+        value = self.value()
+        if value == "failed":
+            return queryset.exclude(error="")
+        if value == "succeeded":
+            return queryset.filter(error="")
+        return queryset.filter(error=value) if value in tuple(ErrorClass) else queryset
+
+
+class AttemptAdmin(ReadOnlyAdmin[Attempt]):
+    """The attempt log. A stored response may echo personal data, so it needs ``reveal_endpoint``."""
+
+    list_display = (
+        *("started_at", "endpoint_link", "topic", "message_id"),
+        *("number", "status_code", "error", "milliseconds"),
+    )
+    list_filter = (ResultFilter,)
+    lookups = frozenset({"endpoint", "result"})
+    search_fields = ("message_id",)
+    search_help_text = _("Search by message id, which the receiver sees as webhook-id.")
+    ordering = ("-id",)
+    actions = ("resend",)
+
+    def may(self, request: HttpRequest, what: str) -> bool:
+        """Return whether the user has the permission ``<what>_attempt``."""
+        return request.user.has_perm(f"{_APP}.{what}_attempt")
+
+    def has_operate_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may resend events."""
+        return _may(request, "operate")
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Attempt]:
+        """Return the attempts from the outbox's database."""
+        attempts, tenant = Attempt.objects.using(outbox_alias()).defer("response"), current_tenant()
+        return attempts if tenant is None else attempts.filter(endpoint__tenant=tenant)
+
+    def get_fields(self, request: HttpRequest, obj: Attempt | None = None) -> Any:
+        """Return the list's columns, and the response if the user may see it."""
+        return (*self.list_display, *["response"] * _may(request, "reveal"))
+
+    def get_search_results(
+        self, request: HttpRequest, queryset: QuerySet[Attempt], search_term: str
+    ) -> tuple[QuerySet[Attempt], bool]:
+        """Return the attempts for one message id."""
+        if not search_term.strip():
+            return queryset, False
+        try:
+            return queryset.filter(message_id=UUID(search_term.strip())), False
+        except ValueError:
+            return queryset.none(), False
+
+    @admin.display(description=_("endpoint"))
+    def endpoint_link(self, attempt: Attempt) -> str:
+        """Return a link to the endpoint, without reading it."""
+        pk = attempt.endpoint_id
+        page = reverse(f"admin:{_APP}_endpoint_change", args=[pk], current_app=self.admin_site.name)
+        return format_html('<a href="{}">{}</a>', page, Endpoint(pk=pk))
+
+    @admin.display(description=_("duration"))
+    def milliseconds(self, attempt: Attempt) -> str:
+        """Return the duration in milliseconds."""
+        return f"{attempt.duration * 1000:,.0f} ms"
+
+    @admin.action(
+        description=_("Resend the events of the selected attempts"), permissions=["operate"]
+    )
+    def resend(self, request: HttpRequest, queryset: QuerySet[Attempt]) -> None:
+        """Send each event to its endpoint again, once."""
+        rows = list(queryset.values_list("endpoint_id", "message_id")[: _MOST_RESENT + 1])
+        pairs = set(rows)
+        if len(rows) > _MOST_RESENT:
+            text = gettext("Select fewer attempts, or use Replay on the endpoint's page.")
+            self.message_user(request, text, messages.ERROR)
+            return
+        endpoints, count = _visible_endpoints().in_bulk({pk for pk, _id in pairs}), 0
+        for pk, message_id in sorted(pairs):
+            with suppress(ValidationError):  # The endpoint is disabled.
+                if pk in endpoints and api.resend_event(endpoints[pk], message_id):
+                    self.log_change(request, endpoints[pk], f"{gettext('Resend')} {message_id}")
+                    count += 1
+        if count:
+            text = ngettext("%(count)d event is queued.", "%(count)d events are queued.", count)
+            self.message_user(request, text % {"count": count}, messages.SUCCESS)
+        if count < len(pairs):
+            text = gettext(
+                "Events of disabled endpoints and events that are no longer stored were skipped."
+            )
+            self.message_user(request, text, messages.WARNING)

@@ -1,0 +1,125 @@
+"""The admin's forms for endpoints."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from django import forms
+from django.core.exceptions import ValidationError
+from django.utils.html import escape
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.tenants import current_tenant
+from django_outbox.webhooks.outgoing.declarations import TENANT, webhook_topics
+from django_outbox.webhooks.outgoing.models import Endpoint
+from django_outbox.webhooks.outgoing.validation import cleaned
+
+_ModelForm = forms.ModelForm[Endpoint] if TYPE_CHECKING else forms.ModelForm
+
+
+class LinesField(forms.Field):
+    """A list of texts, one on each line."""
+
+    widget = forms.Textarea(attrs={"rows": 3, "class": "vLargeTextField"})
+
+    def to_python(self, value: Any) -> list[str]:
+        """Return the lines that are not empty."""
+        return [line.strip() for line in (value or "").splitlines() if line.strip()]
+
+    def prepare_value(self, value: Any) -> Any:
+        """Show a list as lines."""
+        return "\n".join(value) if isinstance(value, list) else value
+
+
+class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only for the type checker
+    """Validates an endpoint by the same rules as the Python API. The admin saves it through that API."""
+
+    url = forms.CharField(
+        label=_("URL"), widget=forms.TextInput(attrs={"class": "vURLField", "autocomplete": "off"})
+    )
+    topics = LinesField(label=_("Topics"))
+    personal_fields = LinesField(
+        label=_("Granted personal fields"),
+        required=False,
+        help_text=_(
+            "One JSON pointer on each line, such as /customer/email, or * for all. Other personal fields are"
+            " left out of the requests."
+        ),
+    )
+
+    class Meta:
+        model = Endpoint
+        fields = (
+            *("owner", "description", "url", "topics", "personal_fields"),
+            *("ordered", "max_concurrency", "rate_limit"),
+        )
+        help_texts = {
+            "owner": _(
+                "The value that events have in their owner field. It cannot be changed later."
+            ),
+            "ordered": _("Send the events of one aggregate one after the other."),
+            "max_concurrency": _("The most requests at the same time."),
+            "rate_limit": _("The most requests per second. Leave it empty for no limit."),
+        }
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if "topics" in self.fields:
+            text = _("One topic or pattern on each line, or # for all. Topics: %(topics)s.")
+            known = ", ".join(webhook_topics()) or _("none")
+            self.fields["topics"].help_text = escape(text % {"topics": known})
+
+    def clean_owner(self) -> str:
+        """Require an owner, unless the endpoint can belong to the active tenant."""
+        owner: str = self.cleaned_data["owner"]
+        if not owner and current_tenant() is None:
+            raise ValidationError(forms.Field.default_error_messages["required"], "required")
+        return owner
+
+    def clean(self) -> None:
+        """Validate the values that will be saved."""
+        try:
+            cleaned(self.values_to_save())
+        except ValidationError as error:
+            self.add_error(None, error)
+
+    def values_to_save(self) -> dict[str, Any]:
+        """Return the arguments for ``create_endpoint``, or the changed ones for ``update_endpoint``."""
+        values = dict(self.cleaned_data)
+        if self.instance.pk is not None:
+            return {name: values[name] for name in self.changed_data if name in values}
+        return values | {"owner": TENANT} if values.get("owner") == "" else values
+
+
+class RotationForm(forms.Form):
+    """Asks how long the current secret stays valid."""
+
+    hours = forms.IntegerField(
+        label=_("Overlap in hours"),
+        initial=24,
+        min_value=0,
+        max_value=24 * 365,
+        help_text=_(
+            "Enter 0 if a secret has leaked. Requests then fail until the receiver has the new secret."
+        ),
+    )
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the arguments for ``rotate_secret``."""
+        return {"overlap": timedelta(hours=self.cleaned_data["hours"])}
+
+
+def _time_field(label: Any) -> forms.DateTimeField:
+    widget = forms.DateTimeInput(attrs={"type": "datetime-local"})
+    return forms.DateTimeField(label=label, required=False, widget=widget)
+
+
+class ReplayForm(forms.Form):
+    """Asks for the period to replay. Its cleaned data are the arguments for ``replay_events``."""
+
+    since = _time_field(_("Published from"))
+    until = _time_field(_("Published before"))
+    include_delivered = forms.BooleanField(
+        label=_("Also send the delivered events again"), required=False
+    )

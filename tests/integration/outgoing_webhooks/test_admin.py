@@ -1,0 +1,141 @@
+"""The admin pages for endpoints and attempts."""
+
+from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Permission, User
+from django.test import Client
+from django.urls import reverse
+
+from django_outbox import webhooks
+from django_outbox.models import Destination
+from django_outbox.webhooks.models import Attempt, Endpoint
+from tests.support.tenants import HOOK, tenant
+from tests.support.webhooks import place, send
+
+FORM = {"owner": "a", "topics": "order.*\r\n\r\nperson.added", "max_concurrency": "5"}
+
+
+def staff(*permissions):
+    user = User.objects.create(
+        username=str(permissions), is_staff=True, is_superuser=not permissions
+    )
+    user.user_permissions.set(Permission.objects.filter(codename__in=permissions))
+    client = Client()
+    client.force_login(user)
+    return client
+
+
+def page(name, *args):
+    return reverse(f"admin:django_outbox_webhooks_{name}", args=args)
+
+
+def operate(client, made, name, **data):
+    return client.post(page("endpoint_operate", made.pk, name), data)
+
+
+def test_an_endpoint_is_added_changed_and_deleted(database, receiver):
+    client, form = staff(), {**FORM, "url": receiver.url("/?token=private")}
+    assert client.get(page("endpoint_add")).status_code == 200
+    assert client.post(page("endpoint_add"), form).status_code == 302
+    made = Endpoint.objects.get()
+    assert (made.topics, made.max_concurrency) == (["order.*", "person.added"], 5)
+    place()
+    assert send() == 1
+
+    Endpoint.objects.update(failures=3)
+    client.post(
+        page("endpoint_change", made.pk), {**form, "owner": "b", "personal_fields": "/email"}
+    )
+    made.refresh_from_db()
+    assert (made.owner, made.personal_fields, made.failures) == ("a", ["/email"], 3)
+    assert made.secret not in client.get(page("endpoint_change", made.pk)).text
+
+    client.post(page("endpoint_delete", made.pk), {"post": "yes"})
+    assert [each.objects.count() for each in (Endpoint, Destination, Attempt)] == [0, 0, 0]
+    assert "private" not in str(list(LogEntry.objects.values()))
+
+
+def test_the_form_names_every_invalid_field(database):
+    wrong = {"owner": "", "url": "ftp://127.0.0.1/", "topics": "<b>", "max_concurrency": "0"}
+    answer = staff().post(page("endpoint_add"), {**wrong, "personal_fields": "email"})
+    assert set(answer.context["adminform"].form.errors) == {*wrong, "personal_fields"}
+    assert "<b>" not in answer.text
+
+
+def test_permissions_guard_urls_secrets_grants_and_operations(endpoint, receiver):
+    made, granted = endpoint("/private"), endpoint("/private", personal_fields=["*"])
+    viewer, editor = staff("view_endpoint"), staff("change_endpoint")
+    assert "/private" not in viewer.get(page("endpoint_change", made.pk)).text
+    for name in ("secret", "rotate", "pause", "test", "replay"):
+        assert operate(editor, made, name).status_code == 403
+
+    form = {**FORM, "url": receiver.url("/mine"), "personal_fields": "/email"}
+    for each in made, granted:
+        assert editor.post(page("endpoint_change", each.pk), form).status_code == 302
+        each.refresh_from_db()
+    assert (made.url, made.personal_fields) == (receiver.url("/mine"), [])
+    assert (granted.url, granted.personal_fields) == (receiver.url("/private"), ["*"])
+
+
+def test_a_secret_is_shown_only_on_request_and_that_is_recorded(endpoint):
+    client, made = staff(), endpoint()
+    assert made.secret not in client.get(page("endpoint_operate", made.pk, "secret")).text
+    shown = operate(client, made, "secret")
+    assert made.secret in shown.text
+    assert "no-store" in shown["Cache-Control"]
+    rotated = operate(client, made, "rotate", hours=1)
+    assert made.secret != Endpoint.objects.get().secret == rotated.context["secret"]
+    assert LogEntry.objects.count() == 2
+
+
+def test_the_buttons_test_disable_resume_and_replay(endpoint, receiver):
+    client, made, _ = staff(), endpoint(), endpoint("/other", topics=["order.paid"])
+    operate(client, made, "test")
+    assert send() == 1
+    assert receiver.requests[0].data == {"endpoint_id": made.pk}
+
+    operate(client, made, "disable"), place()
+    assert send() == 0
+    assert operate(client, made, "replay").context["form"].has_error("__all__", "state")
+    operate(client, made, "resume")
+    period = {"since": "2020-01-01T00:00", "until": "2019-01-01T00:00"}
+    assert operate(client, made, "replay", **period).context["form"].has_error("until")
+    operate(client, made, "replay", since=period["since"])
+    assert send() == 1
+
+
+def test_the_lists_pause_and_resend(endpoint, receiver):
+    client, made, other = staff(), endpoint(), endpoint("/other")
+    message_id = place()
+    send()
+    log = page("attempt_changelist")
+    for query, count in {
+        f"endpoint={made.pk}": 1,
+        f"q={message_id}": 2,
+        "q=x": 0,
+        "result=failed": 0,
+    }.items():
+        assert len(client.get(f"{log}?{query}").context["cl"].result_list) == count
+    assert client.get(page("attempt_change", made.attempts.get().pk)).status_code == 200
+
+    client.post(page("endpoint_changelist"), {"action": "pause", "_selected_action": other.pk})
+    selected = list(Attempt.objects.values_list("pk", flat=True))
+    client.post(log, {"action": "resend", "_selected_action": selected})
+    assert send() == 1
+    client.post(page("endpoint_changelist"), {"action": "resume", "_selected_action": other.pk})
+    assert send() == 1
+    assert {each.headers["webhook-id"] for each in receiver.requests} == {str(message_id)}
+
+
+def test_a_tenant_sees_only_its_own_endpoints(endpoint, settings, receiver):
+    settings.OUTBOX_TENANTS, client = HOOK, staff()
+    with tenant("acme"):
+        theirs = endpoint()
+        place()
+    send()
+    with tenant("beta"):
+        client.post(page("endpoint_add"), {**FORM, "owner": "", "url": receiver.url()})
+        own = webhooks.endpoints_of(webhooks.TENANT).get()
+        assert list(client.get(page("endpoint_changelist")).context["cl"].result_list) == [own]
+        assert not client.get(page("attempt_changelist")).context["cl"].result_list
+        assert operate(client, theirs, "secret").status_code == 404
+    assert len(client.get(page("endpoint_changelist")).context["cl"].result_list) == 2

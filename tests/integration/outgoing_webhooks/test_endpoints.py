@@ -1,0 +1,185 @@
+"""The Python API for endpoints, the opt-in of event types, and the system checks."""
+
+import subprocess
+import sys
+from datetime import timedelta
+from io import StringIO
+from uuid import uuid4
+
+import pytest
+from django.core.exceptions import ValidationError
+from django.core.management import call_command
+from django.db import connection, transaction
+
+from django_outbox import webhooks
+from django_outbox.event_types.registry import InvalidEventType, find_event_type
+from django_outbox.models import Destination, OutboxMessage
+from django_outbox.webhooks.checks import check_setup
+from django_outbox.webhooks.models import Endpoint
+from django_outbox.webhooks.outgoing.checks import check_address_policy, check_sending
+from tests.support.tenants import HOOK, tenant
+from tests.support.webhooks import event_types, place, send
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *(("owner", each) for each in (None, "", True, 1.5, "a\0", "a" * 256, webhooks.TENANT)),
+        *(("owner", Endpoint()), ("url", None), ("url", "private"), ("secret", "whsec_private")),
+        *(
+            ("topics", each)
+            for each in ([], "#", ["order.audited"], ["a..b"], ["django-task.#"], [1])
+        ),
+        *(("rate_limit", each) for each in (0, float("nan"), "1", True)),
+        *(("max_concurrency", 0), ("ordered", "no"), ("description", "a\nb")),
+        *(("personal_fields", True), ("personal_fields", ["email"])),
+    ],
+)
+def test_an_invalid_value_is_refused_by_name(name, value):
+    valid = {"owner": "a", "url": "http://127.0.0.1/", "topics": ["#"]}
+    with pytest.raises(ValidationError) as raised:
+        webhooks.create_endpoint(**{**valid, name: value})
+    assert list(raised.value.message_dict) == [name]
+    assert "private" not in str(raised.value)
+
+
+def test_the_owner_cannot_be_changed(endpoint):
+    with pytest.raises(TypeError, match="owner"):
+        webhooks.update_endpoint(endpoint(), owner="b")
+
+
+def test_an_endpoint_is_created_in_the_callers_transaction(endpoint):
+    with transaction.atomic():
+        endpoint()
+        transaction.set_rollback(True)
+    assert not Endpoint.objects.exists()
+    assert not Destination.objects.exists()
+
+
+def test_urls_and_secrets_are_encrypted_and_follow_a_key_rotation(endpoint, settings):
+    made = endpoint("/private")
+    secrets = [made.secret, webhooks.rotate_secret(made)]
+    rings = settings.OUTBOX_ENCRYPTION["KEYRINGS"]
+    new, old = f"2027a:primary:{'QUJD' * 10}RUY=", rings["default"].replace("primary", "retired")
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**rings, "default": f"{new},{old}"}}
+
+    call_command("outbox_reencrypt", stdout=StringIO(), stderr=StringIO())
+
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT url, secret, old_secrets FROM {Endpoint._meta.db_table}")
+        stored = cursor.fetchone()
+    assert all("2027a" in each for each in stored)
+    assert not any(text in str(stored) for text in ("private", *secrets))
+    place()
+    assert send() == 1
+
+
+def test_only_ten_old_secrets_are_kept(endpoint):
+    made = endpoint()
+    for _ in range(12):
+        webhooks.rotate_secret(made, overlap=timedelta(days=1))
+    assert len(Endpoint.objects.get().old_secrets) == 10
+
+
+def test_resend_reaches_only_events_that_were_meant_for_the_endpoint(endpoint, receiver):
+    mine, theirs, receiver.answers["/"] = endpoint(), endpoint(owner="b"), 500
+    message_id = place()
+    send()
+    assert not webhooks.resend_event(theirs, message_id)
+    assert not webhooks.resend_event(mine, uuid4())
+    assert webhooks.replay_events(theirs, include_delivered=True) == 0
+    assert webhooks.resend_event(mine, str(message_id))
+    assert send() == 1
+    OutboxMessage.objects.all().delete()
+    assert not webhooks.resend_event(mine, message_id)
+
+
+def test_tenants_that_share_the_tables_never_share_events(endpoint, receiver, settings):
+    settings.OUTBOX_TENANTS = HOOK
+    receiver.answers["/beta/a"] = 410
+    with event_types(with_tenant=True):
+        endpoint("/none/a")
+        for name in ("acme", "beta"):
+            with tenant(name):
+                endpoint(f"/{name}/a"), endpoint(f"/{name}", owner=webhooks.TENANT)
+                endpoint(f"/{name}/acme", owner="acme")
+                assert webhooks.endpoints_of("a").count() == 1
+                place(n=name), place(n=name, topic="plan.changed"), place("", n="nobody")
+        place(n="none"), place(n="nobody", topic="plan.changed")
+        send()
+    received = sorted((each.path, each.data["n"]) for each in receiver.requests)
+    assert received == [
+        *(("/acme", "acme"), ("/acme/a", "acme"), ("/beta", "beta"), ("/beta/a", "beta")),
+        ("/none/a", "none"),
+    ]
+    disabled = OutboxMessage.objects.get(topic="webhook-endpoint.disabled")
+    assert disabled.headers == {"outbox-tenant": "beta"}
+
+
+@pytest.mark.parametrize("owner", ["account", "/missing", "/email", "", None])
+def test_the_owner_of_an_event_type_must_be_a_plaintext_field(owner):
+    with pytest.raises(InvalidEventType):
+        webhooks.webhook_event(owner=owner)(find_event_type("person.added", 1).definition)
+
+
+def test_only_an_event_type_can_opt_in():
+    with pytest.raises(TypeError):
+        webhooks.webhook_event(owner="/account")(type("Plain", (), {}))
+
+
+def ids(messages):
+    return sorted({each.id.removeprefix("django_outbox_webhooks.") for each in messages})
+
+
+def test_the_checks_find_what_would_keep_webhooks_from_being_sent(
+    configure, settings, outbox_settings
+):
+    assert (ids(check_setup()), ids(check_sending()), ids(check_address_policy())) == (
+        [],
+        [],
+        ["W003"],
+    )
+    configure(CA_FILE="/no/such/file", ALLOW_HTTP=False, ALLOWED_NETWORKS=[])
+    outbox_settings(ROUTES=[("order.*", {})])
+    settings.DATABASE_ROUTERS = [
+        type("Router", (), {"allow_migrate": lambda _, db, app, **kw: app == "django_outbox"})()
+    ]
+    with event_types(with_tenant=True):
+        assert ids(check_sending()) == ["E003", "E004", "W001", "W002", "W005"]
+        assert check_address_policy() == []
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"TIMEOUT": 0},
+        {"TIMEOUTS": 1},
+        {"RETRY_DELAYS": []},
+        {"ALLOWED_NETWORKS": "127.0.0.1"},
+        {"ALLOWED_NETWORKS": ["localhost"]},
+        {"PROXY": "socks5://user:private@127.0.0.1"},
+        {"USER_AGENT": "a\r\nb"},
+    ],
+)
+def test_an_invalid_setting_is_named(configure, keys):
+    configure(**keys)
+    [error] = check_setup()
+    assert repr(*keys) in error.msg
+    assert "private" not in str(error)
+
+
+@pytest.mark.thorough
+def test_only_the_sender_needs_aiohttp():
+    script = """
+import sys, django
+sys.modules["aiohttp"] = sys.modules["yarl"] = None
+django.setup()
+from django.core.management import CommandError, call_command
+from django_outbox.webhooks import *
+try:
+    call_command("outbox_webhooks", "--once", skip_checks=True)
+except CommandError as error:
+    print(error)
+"""
+    ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert "[webhooks]" in ran.stdout
