@@ -24,10 +24,9 @@ def outbox(request: pytest.FixtureRequest, _django_outbox_db: None) -> Outbox:
     uses ``transactional_db`` or ``@pytest.mark.django_db(...)``, that choice applies instead. The
     fixture also empties ``locmem.outbox`` before the test.
     """
-    from django_outbox.publishers import locmem
-    from django_outbox.testing.outbox import Outbox, _GuardedOutbox
+    from django_outbox.testing.outbox import Outbox, _GuardedOutbox, forget_captured
 
-    locmem.outbox.clear()
+    forget_captured()
     if "db" in request.node.fixturenames:
         return Outbox()
     # The test requested this fixture with getfixturevalue(). That is too late for pytest-django to

@@ -52,6 +52,9 @@ messages_pruned = Signal()
 #: Sent after each POST request to a view for incoming webhooks. Arguments: ``name`` (the name of the webhook's
 #: sender), ``outcome`` (a short code).
 webhook_received = Signal()
+#: Sent after a webhook sender has recorded the results of requests. Arguments: ``attempts`` (list of
+#: AttemptRecord).
+webhooks_attempted = Signal()
 
 #: The maximum number of message ids in one log record.
 _NAMED = 5

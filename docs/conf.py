@@ -20,6 +20,7 @@ settings.configure(
         "django.contrib.contenttypes",
         "django_outbox",
         "django_outbox.encryption",
+        "django_outbox.webhooks",
     ],
 )
 django.setup()

@@ -15,9 +15,10 @@ from copy import deepcopy
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import PurePath
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from uuid import UUID
 
+from django.apps import apps
 from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.test import TransactionTestCase
@@ -56,6 +57,9 @@ from django_outbox.testing.deliveries import DrainedDeliveries, only_to
 from django_outbox.validation import check_class, json_text, topic_of_class
 from django_outbox.waiting import was_cancelled
 
+if TYPE_CHECKING:
+    from django_outbox.webhooks.outgoing.capture import CapturedWebhook
+
 #: Limits on the number of messages and of payload characters that a failed assertion prints.
 _MESSAGES_SHOWN = 20
 _PAYLOAD_SHOWN = 1_000
@@ -66,6 +70,13 @@ _LOCAL = {"WITHOUT_CONSUMER": "confirm"}
 _ANYTHING: Any = object()
 #: The upper limit of the random retry delay. It is so high that no retry is due during a test.
 _NEVER_IN_A_TEST = timedelta(days=365)
+_webhooks: list[CapturedWebhook] = []
+
+
+def forget_captured() -> None:
+    """Empty ``locmem.outbox`` and ``Outbox.webhooks``."""
+    locmem.outbox.clear()
+    _webhooks.clear()
 
 
 class Outbox:
@@ -80,6 +91,11 @@ class Outbox:
     def cancelled(self) -> list[OutboxMessage]:
         """The messages that were cancelled or replaced. Assertions do not count them as enqueued."""
         return [message for message in self.messages if was_cancelled(message)]
+
+    @property
+    def webhooks(self) -> list[CapturedWebhook]:
+        """The outgoing webhooks that ``drain()`` has captured in this test, instead of sending them."""
+        return list(_webhooks)
 
     def assert_enqueued(
         self,
@@ -160,7 +176,8 @@ class Outbox:
         Each message is tried once. A message that fails is either scheduled for a retry or marked
         as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Celery task
         messages are not published and stay in the table. E-mail is added to ``django.core.mail.outbox``
-        instead of being sent, and incoming webhooks are passed to their consumers.
+        instead of being sent, and incoming webhooks are passed to their consumers. Outgoing webhooks
+        are added to ``webhooks``.
 
         Topics that are routed to the database publisher get their deliveries, which are run too.
 
@@ -219,6 +236,9 @@ class Outbox:
                 or (deliveries and deliveries.run())
             ):
                 relay.drain()
+        if apps.is_installed("django_outbox.webhooks"):
+            app: Any = apps.get_app_config("django_outbox_webhooks")
+            _webhooks.extend(app.capture(recorder.published))
         if recorder.failures and not allow_failures:
             text = "Messages were not published:\n" + "\n".join(recorder.failures)
             raise AssertionError(text) from (errors[0] if errors else None)
@@ -239,7 +259,7 @@ class Outbox:
         self._rows().delete()
         Delivery.objects.using(outbox_alias()).delete()
         MessageKey.objects.using(outbox_alias()).delete()
-        locmem.outbox.clear()
+        forget_captured()
 
     def _leave_to_relays(self) -> bool:
         """Turn messages meant for Debezium into pending events. Return whether there were any."""
@@ -304,7 +324,7 @@ class OutboxTestMixin:
     def setUp(self) -> None:
         """Start with an empty ``locmem.outbox``."""
         super().setUp()  # type: ignore[misc]
-        locmem.outbox.clear()
+        forget_captured()
 
 
 class ScriptedPublisher(InProcessPublisher):

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
         update_endpoint,
     )
     from django_outbox.webhooks.outgoing.publisher import WebhookPublisher
-    from django_outbox.webhooks.outgoing.signals import webhooks_attempted
 
 #: The module in ``outgoing`` that defines each name. Names that are not listed are in ``endpoints``.
 _HOMES = {
@@ -34,7 +33,6 @@ _HOMES = {
     "WebhookPublisher": "publisher",
     "webhook_event": "declarations",
     "webhook_topics": "declarations",
-    "webhooks_attempted": "signals",
 }
 
 __all__ = [
@@ -53,7 +51,6 @@ __all__ = [
     "update_endpoint",
     "webhook_event",
     "webhook_topics",
-    "webhooks_attempted",
 ]
 
 

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
 from django.apps import AppConfig
 from django.utils.translation import gettext_lazy as _
+
+if TYPE_CHECKING:
+    from django_outbox.messages import Message
+    from django_outbox.webhooks.outgoing.capture import CapturedWebhook
 
 
 class WebhooksConfig(AppConfig):
@@ -24,3 +31,12 @@ class WebhooksConfig(AppConfig):
         checks.register()
         incoming.install()
         outgoing.install(self)
+
+    def capture(self, published: Sequence[Message]) -> list[CapturedWebhook]:
+        """Return the webhooks that are due after these messages, without sending them.
+
+        ``outbox.drain()`` calls this, so that the test helpers need not import this optional app.
+        """
+        from django_outbox.webhooks.outgoing.capture import capture
+
+        return capture(published)

@@ -43,6 +43,7 @@ from django.test.utils import setup_databases, teardown_databases
 from django_outbox import Event, enqueue_many, webhooks
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
+from django_outbox.signals import webhooks_attempted
 from django_outbox.webhooks.models import Attempt
 from django_outbox.webhooks.outgoing.sender import Sender
 from django_outbox.webhooks.signing import key_of, new_secret, signed_headers
@@ -117,11 +118,11 @@ def ours(owners, events):
             stop.set()
 
     with closing(Stop()) as stop:
-        webhooks.webhooks_attempted.connect(count)
+        webhooks_attempted.connect(count)
         began = time.perf_counter()
         Relay().drain()
         Sender().run(stop)
-        webhooks.webhooks_attempted.disconnect(count)
+        webhooks_attempted.disconnect(count)
         return events / (time.perf_counter() - began - (time.monotonic() - stop.asked_at))
 
 

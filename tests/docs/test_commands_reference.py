@@ -7,7 +7,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "reference" / "commands.md").read_text(encoding="utf-8")
-HOMES = ("django_outbox/management/commands", "django_outbox/encryption/management/commands")
+HOMES = (
+    "django_outbox/management/commands",
+    "django_outbox/encryption/management/commands",
+    "django_outbox/webhooks/management/commands",
+)
 NAMES = sorted(path.stem for home in HOMES for path in (ROOT / home).glob("outbox_*.py"))
 
 

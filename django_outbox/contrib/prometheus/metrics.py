@@ -108,6 +108,10 @@ class ProcessMetrics:
         self.tasks_bypassed = counter("tasks_bypassed", bypassed, "task", "reason")
         received = "Requests to the views for incoming webhooks, by outcome."
         self.webhooks_received = counter("webhooks_received", received, "sender", "outcome")
+        sent = "Requests to webhook endpoints, by outcome."
+        self.webhook_attempts = counter("webhook_attempts", sent, "topic", "outcome")
+        answering = "Seconds that a request to a webhook endpoint takes."
+        self.webhook_seconds = histogram("webhook_seconds", answering, "outcome", _CALL_BUCKETS)
         publishing = "Seconds from calling a publisher until the broker has answered."
         self.publish_seconds = histogram("publish_seconds", publishing, "publisher", _CALL_BUCKETS)
         end_to_end = "Seconds from enqueuing a message until it is marked as published."
@@ -138,6 +142,7 @@ class ProcessMetrics:
             signals.message_unwanted: self._on_unwanted,
             signals.messages_pruned: self._on_pruned,
             signals.webhook_received: self._on_webhook_received,
+            signals.webhooks_attempted: self._on_webhooks_attempted,
         }
 
     def connect(self) -> None:
@@ -191,6 +196,12 @@ class ProcessMetrics:
 
     def _on_webhook_received(self, name: str, outcome: str, **kwargs: Any) -> None:
         self.webhooks_received.labels(name, outcome).inc()
+
+    def _on_webhooks_attempted(self, attempts: list[Any], **kwargs: Any) -> None:
+        for each in attempts:
+            outcome = each.error or "succeeded"
+            self.webhook_attempts.labels(topic_label(each.topic), outcome).inc()
+            self.webhook_seconds.labels(outcome).observe(each.duration)
 
     def _on_pruned(self, deleted: dict[str, int], **kwargs: Any) -> None:
         for kind, count in deleted.items():

@@ -11,9 +11,10 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import connections
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.deliveries.destinations import database_publishers
+from django_outbox.deliveries.destinations import database_publishers, delivering_publishers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import (
     Runner,
@@ -197,7 +198,9 @@ def _uses_database(options: Mapping[str, Any]) -> bool:
     """Return whether the options select deliveries from the database instead of a broker."""
     aliases, publisher = database_publishers(), options["publisher"]
     if not options["queue"]:
-        return publisher in aliases if publisher else bool(aliases)
+        # A project whose only deliveries are webhooks has no broker to receive from either.
+        only_relays = options["relay"] and delivering_publishers(outbox_settings())
+        return publisher in aliases if publisher else bool(aliases or only_relays)
     if publisher in aliases:
         raise CommandError(
             f"The publisher {publisher!r} uses the database, which has no queues. Remove --queue,"

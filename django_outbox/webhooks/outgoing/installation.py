@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
+from django.db.models import Exists, OuterRef, QuerySet
 from django.db.models.signals import post_migrate
 
 from django_outbox.conf import settings_problems
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.runners import Runner, register_runner
+from django_outbox.encryption.locations import has_table
+from django_outbox.models import Delivery, OutboxMessage, Status
+from django_outbox.operations.extensions import add_extension
+from django_outbox.operations.prune import register_expired
+from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import checks, health_events
+from django_outbox.webhooks.outgoing.models import KIND, Attempt
 from django_outbox.webhooks.outgoing.publisher import store_declarations, webhook_publishers
+from django_outbox.webhooks.outgoing.status import WebhookStatus
 
 
 def install(config: AppConfig) -> None:
@@ -16,6 +25,9 @@ def install(config: AppConfig) -> None:
     checks.register()
     post_migrate.connect(store_declarations, sender=config)
     register_runner("webhooks", _sender)
+    register_expired("webhook_attempts", _expired_attempts)
+    register_expired("missed_webhooks", _expired_deliveries)
+    add_extension(WebhookStatus())
     if not settings_problems() and webhook_publishers():
         health_events.register_event_types()
 
@@ -26,3 +38,25 @@ def _sender(alias: str) -> Runner | None:
     from django_outbox.webhooks.outgoing.sender import Sender  # It needs aiohttp.
 
     return Sender(alias)
+
+
+def _expired_attempts(alias: str) -> QuerySet[Attempt] | None:
+    if not has_table(Attempt, alias):
+        return None
+    oldest = DatabaseNow() - webhook_settings().attempt_retention
+    return Attempt.objects.using(alias).filter(started_at__lt=oldest).order_by("started_at")
+
+
+def _expired_deliveries(alias: str) -> QuerySet[Delivery] | None:
+    """Return the missed deliveries that can no longer be replayed. Pruning then deletes their messages."""
+    if not has_table(Attempt, alias):
+        return None
+    # A relay may repeat the fan-out of such a message, and would create the delivery again.
+    may_repeat = OutboxMessage.objects.filter(
+        message_id=OuterRef("message_id"), status__in=(Status.PENDING, Status.DEAD)
+    )
+    missed = (
+        Delivery.objects.using(alias).dead().filter(~Exists(may_repeat), destination__kind=KIND)
+    )
+    oldest = DatabaseNow() - webhook_settings().replay_retention
+    return missed.filter(finished_at__lt=oldest).order_by("finished_at")

@@ -10,7 +10,12 @@ from typing import Any, Final
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.event_types.sealing import open_members, personal_members, sealed_members
+from django_outbox.event_types.sealing import (
+    null_erased,
+    open_members,
+    personal_members,
+    sealed_members,
+)
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.messages import Message, read_json
 from django_outbox.tenants import in_tenant_of
@@ -77,5 +82,5 @@ def _with_granted_fields(message: Message, grants: Sequence[str]) -> str:
     if to_decrypt:
         with in_tenant_of(message):
             open_members(to_decrypt, keyring(), message.topic, message.id)
-    # The only value that JSON lacks is the marker for an erased person's field.
-    return json.dumps(holder[0], separators=(",", ":"), default=lambda erased: None)
+        null_erased(holder)
+    return json.dumps(holder[0], separators=(",", ":"))

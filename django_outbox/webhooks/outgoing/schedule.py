@@ -36,7 +36,8 @@ def pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
     ).order_by("available_at")
 
 
-_FIRST_DUE: Final = Subquery(pending_deliveries(OuterRef("pk")).values("available_at")[:1])
+#: For a queryset of endpoints: when the first pending delivery is due.
+FIRST_DUE: Final = Subquery(pending_deliveries(OuterRef("pk")).values("available_at")[:1])
 _MAY_UNBLOCK: Final = Exists(
     Delivery.objects.filter(destination_id=OuterRef("pk"), may_unblock=True)
 )
@@ -67,7 +68,7 @@ class Schedule:
         with self._database.transaction() as cursor:
             self._database.walk_indexes(cursor)
             unmarked = self._endpoints.filter(Q(due_at=None) | Q(due_at__gt=DatabaseNow()))
-            found = unmarked.alias(first=_FIRST_DUE).filter(
+            found = unmarked.alias(first=FIRST_DUE).filter(
                 Q(first__lte=DatabaseNow()) | Q(_MAY_UNBLOCK)
             )
             ids = list(found.values_list("pk", flat=True))
@@ -125,7 +126,7 @@ class Schedule:
 
     def _next_due(self, ids: Collection[int]) -> dict[datetime | None, list[int]]:
         """Group the endpoints by their next due time. One that has more to do goes to the back of the queue."""
-        columns = ("pk", "state", _FIRST_DUE, _MAY_UNBLOCK, DatabaseNow())
+        columns = ("pk", "state", FIRST_DUE, _MAY_UNBLOCK, DatabaseNow())
         grouped = defaultdict(list)
         for pk, state, first, may_unblock, now in self._endpoints.filter(pk__in=ids).values_list(
             *columns

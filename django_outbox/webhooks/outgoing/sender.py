@@ -26,14 +26,13 @@ from django_outbox.deliveries.store import ClaimedDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
-from django_outbox.signals import notify
+from django_outbox.signals import notify, webhooks_attempted
 from django_outbox.transports.base import Stop
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import health_events
-from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.models import EndpointState
 from django_outbox.webhooks.outgoing.results import UNREADABLE, Sent, record, record_missed
 from django_outbox.webhooks.outgoing.schedule import Schedule
-from django_outbox.webhooks.outgoing.signals import webhooks_attempted
 from django_outbox.webhooks.outgoing.targets import read_targets
 
 try:
@@ -181,7 +180,7 @@ class Sender:
                 turn.is_unhealthy = each.result.error is not None
                 if turn.is_unhealthy:
                     self._watch_at = 0.0  # It may have been disabled.
-            notify(webhooks_attempted, Endpoint, attempts=attempts)
+            notify(webhooks_attempted, attempts=attempts)
 
     def _keep_leases(self) -> None:
         """Renew the leases, and halt the endpoints that were changed, deleted or taken over."""

@@ -26,6 +26,7 @@ class Target:
     personal_fields: list[str]
     failures: int
     is_failing: bool
+    last_error: str
     url: str = field(repr=False)
     keys: list[tuple[bytes, float]] = field(repr=False)
     """Each signing key, with the Unix time until which it is used."""
@@ -56,7 +57,15 @@ def _read(endpoints: QuerySet[Endpoint]) -> list[Target]:
     __traceback_hide__ = True
     rows = endpoints.values(
         *("pk", "revision", "state", "ordered", "max_concurrency", "rate_limit"),
-        *("personal_fields", "failures", "is_failing", "url", "secret", "old_secrets"),
+        *(
+            "personal_fields",
+            "failures",
+            "is_failing",
+            "last_error",
+            "url",
+            "secret",
+            "old_secrets",
+        ),
     )
     targets = []
     with opened_values():

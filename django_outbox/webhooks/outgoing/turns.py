@@ -40,7 +40,7 @@ class Turn:
         self.held: dict[int, ClaimedDelivery] = {}
         """The deliveries that are queued, in flight, or have a result that is not yet recorded."""
         self.has_claimed = False
-        self.is_unhealthy = target.failures > 0 or target.is_failing
+        self.is_unhealthy = target.is_failing or target.last_error != ""
         """Whether the endpoint's row may record failures, which a success has to clear."""
         self._store, self._lease = store, lease
         self._build = body_builder(target.personal_fields)

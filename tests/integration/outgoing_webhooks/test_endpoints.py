@@ -1,7 +1,9 @@
 """The Python API for endpoints, the opt-in of event types, and the system checks."""
 
+import os
 import subprocess
 import sys
+from base64 import b64encode
 from datetime import timedelta
 from io import StringIO
 from uuid import uuid4
@@ -60,7 +62,10 @@ def test_urls_and_secrets_are_encrypted_and_follow_a_key_rotation(endpoint, sett
     made = endpoint("/private")
     secrets = [made.secret, webhooks.rotate_secret(made)]
     rings = settings.OUTBOX_ENCRYPTION["KEYRINGS"]
-    new, old = f"2027a:primary:{'QUJD' * 10}RUY=", rings["default"].replace("primary", "retired")
+    new, old = (
+        f"2027a:primary:{b64encode(os.urandom(32)).decode()}",
+        rings["default"].replace("primary", "retired"),
+    )
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**rings, "default": f"{new},{old}"}}
 
     call_command("outbox_reencrypt", stdout=StringIO(), stderr=StringIO())

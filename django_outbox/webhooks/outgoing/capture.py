@@ -1,0 +1,79 @@
+"""Deliver webhooks to a list instead of sending them. This is the part of ``outbox.drain()`` for webhooks."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.claims import Lease
+from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages import Message
+from django_outbox.webhooks.outgoing.declarations import declared_events
+from django_outbox.webhooks.outgoing.models import EndpointState
+from django_outbox.webhooks.outgoing.payloads import body_builder
+from django_outbox.webhooks.outgoing.policy import Result
+from django_outbox.webhooks.outgoing.publisher import create_deliveries
+from django_outbox.webhooks.outgoing.results import Sent, record, record_missed
+from django_outbox.webhooks.outgoing.schedule import Schedule
+from django_outbox.webhooks.outgoing.targets import Target, read_targets
+
+_ROWS: Final = 500
+
+
+@dataclass(frozen=True, slots=True)
+class CapturedWebhook:
+    """A request that a sender would have made."""
+
+    endpoint_id: int
+    url: str = field(repr=False)
+    topic: str
+    headers: dict[str, str] = field(repr=False)
+    """The three Standard Webhooks headers, with a valid signature."""
+    body: bytes = field(repr=False)
+
+    @property
+    def data(self) -> Any:
+        """The event's payload, as this endpoint receives it."""
+        return json.loads(self.body)["data"]
+
+
+def capture(published: Sequence[Message]) -> list[CapturedWebhook]:
+    """Create the deliveries of the messages, and record every due delivery as if it had succeeded."""
+    if not declared_events():
+        return []
+    create_deliveries(published)
+    store, schedule = store_for(), Schedule()
+    lease, captured = Lease.new(timedelta(hours=1), "drain"), list[CapturedWebhook]()
+    ids = list(schedule.due().values_list("pk", flat=True))
+    targets, errors = read_targets(schedule.acquire(ids, lease).order_by("pk"))
+    for error in errors.values():
+        raise error
+    for target in targets:
+        if target.state == EndpointState.DISABLED:
+            record_missed(store, target.id)
+        else:
+            captured += _deliver(store, target, lease)
+    schedule.release(dict.fromkeys(ids, 0.0), lease)
+    return captured
+
+
+def _deliver(store: DeliveryStore, target: Target, lease: Lease) -> Iterator[CapturedWebhook]:
+    build, now = body_builder(target.personal_fields), time.time()
+    while claimed := _claim(store, target, lease):
+        for message in filter(None, (each.message for each in claimed)):
+            body = build(message)
+            headers = target.signed_headers(str(message.id), now, body)
+            yield CapturedWebhook(target.id, target.url, message.topic, headers, body)
+        record(store, [Sent(target, each, Result(now, 0.0, 200)) for each in claimed], {target.id})
+
+
+def _claim(store: DeliveryStore, target: Target, lease: Lease) -> list[ClaimedDelivery]:
+    store.unblock(target.id)
+    lane = Lane(target.id, "", "", 0, 0.0)
+    return store.claim(lane, _ROWS, outbox_settings().batch_bytes, lease)

@@ -1,0 +1,181 @@
+"""The figures, diagnoses and gauges that outgoing webhooks add to the outbox's status."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import Final
+
+from django.db.models import Count, F, Q
+from django.db.models.functions import Coalesce, Greatest
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_outbox.databases import database_for
+from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
+from django_outbox.encryption.locations import has_table
+from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
+from django_outbox.operations.extensions import Gauge, StatusExtension
+from django_outbox.operations.stats import Stats
+from django_outbox.times import in_words
+from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.publisher import webhook_publishers
+from django_outbox.webhooks.outgoing.results import UNREADABLE
+from django_outbox.webhooks.outgoing.schedule import FIRST_DUE, Schedule
+
+_KEY: Final = "webhooks"
+#: For how long a diagnosis reports that an endpoint was disabled automatically.
+_NEWS: Final = timedelta(days=1)
+#: The most endpoints whose oldest delivery is read.
+_INSPECTED: Final = 1000
+_ACTIVE, _DISABLED = Q(state=EndpointState.ACTIVE), Q(state=EndpointState.DISABLED)
+_STATES: Final = {
+    "healthy": _ACTIVE & Q(is_failing=False),
+    "failing": _ACTIVE & Q(is_failing=True),
+    "paused": Q(state=EndpointState.PAUSED),
+    "disabled": _DISABLED,
+}
+_COUNTED: Final = {
+    **_STATES,
+    "newly_disabled": _DISABLED
+    & ~Q(disabled_reason="operator")
+    & Q(state_changed_at__gt=DatabaseNow() - _NEWS),
+    "unreadable": _ACTIVE & Q(last_error=UNREADABLE),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class _Figures:
+    endpoints: Mapping[str, int]
+    unserved: timedelta
+    """The longest time for which a due endpoint has waited for a sender."""
+    oldest: timedelta
+    """How long the oldest due delivery has waited, among endpoints that answer and have no rate limit."""
+
+
+class WebhookStatus(StatusExtension):
+    """Reports on all endpoints together, because there may be thousands."""
+
+    def extend(self, stats: Stats, database: str) -> Stats:
+        """Add the figures, if the project sends webhooks."""
+        if not webhook_publishers() or not has_table(Endpoint, database):
+            return stats
+        endpoints, now = Endpoint.objects.using(database), read_clock(database)
+        counts = endpoints.aggregate(
+            **{name: Count("pk", filter=condition) for name, condition in _COUNTED.items()}
+        )
+        since = Greatest(
+            "due_at",
+            Coalesce("destination__not_before", F("due_at")),
+            Coalesce("lease_expires_at", F("due_at")),
+        )
+        unserved = Schedule(database).due().annotate(since=since).order_by("since")
+        answering = endpoints.filter(
+            _ACTIVE, failures=0, rate_limit=None, due_at__lte=DatabaseNow()
+        )
+        with database_for(database).transaction() as cursor:
+            database_for(database).walk_indexes(cursor)
+            firsts = list(
+                answering.order_by("due_at").values_list(FIRST_DUE, flat=True)[:_INSPECTED]
+            )
+        figures = _Figures(
+            counts,
+            _age(unserved.values_list("since", flat=True).first(), now),
+            _age(min(filter(None, firsts), default=None), now),
+        )
+        return replace(stats, extra={**stats.extra, _KEY: figures})
+
+    def diagnose(self, stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+        """Report a missing or slow sender, and the endpoints that get no events."""
+        if (figures := stats.extra.get(_KEY)) is not None:
+            yield from _of_senders(figures, limits)
+            yield from _of_endpoints(figures.endpoints)
+
+    def gauges(self, stats: Stats) -> Iterator[Gauge]:
+        """Yield the number of endpoints in each state, and the two waiting times."""
+        if (figures := stats.extra.get(_KEY)) is None:
+            return
+        counts = {(state,): figures.endpoints[state] for state in _STATES}
+        yield Gauge("webhook_endpoints", "Webhook endpoints, by state.", ("state",), counts)
+        text = "The longest time for which a due webhook endpoint has waited for a sender."
+        yield Gauge("webhook_unserved_seconds", text, (), {(): figures.unserved.total_seconds()})
+        text = "How long the oldest due webhook has waited, among endpoints that answer."
+        yield Gauge("webhook_oldest_seconds", text, (), {(): figures.oldest.total_seconds()})
+
+
+def _age(moment: datetime | None, now: datetime) -> timedelta:
+    return timedelta(0) if moment is None else max(now - as_utc(moment), timedelta(0))
+
+
+def _button(**query: str) -> Button:
+    return Button(_("Show the endpoints"), "django_outbox_webhooks.endpoint", query=query)
+
+
+def _of_senders(figures: _Figures, limits: Limits) -> Iterator[Diagnosis]:
+    if figures.unserved > limits.age:
+        yield Diagnosis(
+            "no_webhook_sender",
+            Level.ERROR,
+            _KEY,
+            _("Webhooks have been waiting for a sender for %s.") % in_words(figures.unserved),
+            _("Start manage.py outbox_webhooks. No events are lost."),
+        )
+    elif figures.oldest > limits.age:
+        yield Diagnosis(
+            "webhooks_behind",
+            Level.WARNING,
+            _KEY,
+            _("A webhook for an endpoint that answers has waited for %s.")
+            % in_words(figures.oldest),
+            _(
+                "This passes by itself after a pause or an outage. Otherwise raise the endpoint's concurrency"
+                " limit, or start another manage.py outbox_webhooks."
+            ),
+        )
+
+
+def _of_endpoints(counts: Mapping[str, int]) -> Iterator[Diagnosis]:
+    if count := counts["unreadable"]:
+        summary = ngettext(
+            "The URL or secret of %d webhook endpoint could not be decrypted.",
+            "The URLs or secrets of %d webhook endpoints could not be decrypted.",
+            count,
+        )
+        advice = _("Give the senders the keyring that the web processes use. No events are lost.")
+        button = _button(last_error=UNREADABLE)
+        yield Diagnosis(
+            "webhook_endpoints_unreadable", Level.ERROR, _KEY, summary % count, advice, button
+        )
+    if count := counts["failing"]:
+        summary = ngettext(
+            "%d webhook endpoint is failing.", "%d webhook endpoints are failing.", count
+        )
+        advice = _(
+            "Their events are retried. If many fail with the same error, check the senders' network, proxy"
+            " and name server. Otherwise tell the owners."
+        )
+        button = _button(state__exact="active", is_failing__exact="1")
+        yield Diagnosis(
+            "webhook_endpoints_failing", Level.WARNING, _KEY, summary % count, advice, button
+        )
+    if count := counts["newly_disabled"]:
+        summary = ngettext(
+            "%d webhook endpoint was disabled within the last day.",
+            "%d webhook endpoints were disabled within the last day.",
+            count,
+        )
+        advice = _("Once an endpoint works again, resume it and replay the events that it missed.")
+        button = _button(state__exact="disabled")
+        yield Diagnosis(
+            "webhook_endpoints_disabled", Level.WARNING, _KEY, summary % count, advice, button
+        )
+    if count := counts["paused"]:
+        summary = ngettext(
+            "%d webhook endpoint is paused.", "%d webhook endpoints are paused.", count
+        )
+        advice = _("Events wait, and are not pruned, until you resume or disable the endpoint.")
+        button = _button(state__exact="paused")
+        yield Diagnosis(
+            "webhook_endpoints_paused", Level.INFO, _KEY, summary % count, advice, button
+        )

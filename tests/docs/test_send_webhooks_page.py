@@ -1,0 +1,76 @@
+"""The how-to on outgoing webhooks runs, and their reference says what the code does."""
+
+import re
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from django_outbox import webhooks
+from django_outbox.webhooks.conf import WebhookSettings, webhook_settings
+from django_outbox.webhooks.outgoing.policy import ErrorClass
+from tests.support.children import python_path
+from tests.support.pages import DOCS, Reader, section
+from tests.support.ports import free_port
+from tests.support.threads import wait_until
+
+PAGE = "reference/webhooks.md"
+SOURCE = "".join(path.read_text("utf-8") for path in Path(webhooks.__file__).parent.rglob("*.py"))
+SETTINGS = """
+SECRET_KEY = "x"
+DEBUG = USE_TZ = True
+INSTALLED_APPS = []
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": "a:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF0nM3l0Jv9aB2yS5xTtA="}}
+"""
+SETTINGS += """DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}"""
+MANAGE = "from django.core.management import execute_from_command_line as run; run()"
+
+
+def listed(heading):
+    return re.findall(r"^\| `(\w+)` \|", section(PAGE, heading), re.M)
+
+
+@pytest.mark.thorough
+def test_the_how_to(tmp_path):
+    for package in ("mysite", "shop"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").touch()
+    (tmp_path / "mysite/settings.py").write_text(SETTINGS)
+    (tmp_path / "manage.py").write_text(MANAGE)
+    env = {"DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": python_path(DOCS.parent)}
+    reader = Reader(tmp_path, env)
+    text = (DOCS / "howto/send-webhooks.md").read_text("utf-8").replace("8001", str(free_port()))
+    before, after = text.split("Start `python receiver.py`.")
+    reader.do(before)
+    with reader.running("python receiver.py") as (_, log):
+        wait_until(lambda: "Listening" in log.read_text(), "the receiver listens")
+        blocks = reader.do(after)
+        [printed] = [each.text for each in blocks if each.language == "text"]
+        assert printed in log.read_text()
+
+
+def test_the_reference_has_every_setting_with_its_default(settings):
+    rows = dict(re.findall(r"^\| `(\w+)` \| `([^|]+)` \|", section(PAGE, "Settings"), re.M))
+    settings.OUTBOX_WEBHOOKS = {
+        key: eval(text, {"timedelta": timedelta}) for key, text in rows.items()
+    }
+    assert webhook_settings() == WebhookSettings()
+    assert {key.lower() for key in rows} >= set(vars(WebhookSettings())) - {"incoming"}
+
+
+def test_the_reference_has_every_error_problem_gauge_and_function():
+    assert listed("The attempt log") == list(ErrorClass)
+    assert listed("Problems") == re.findall(r'Diagnosis\(\s*"(\w+)"', SOURCE)
+    gauges = re.findall(r'Gauge\(\s*"(\w+)"', SOURCE)
+    assert listed("Metrics") == [f"django_outbox_{name}" for name in gauges]
+    functions = {name for name in webhooks.__all__ if name.islower()}
+    assert functions == set(
+        re.findall(r"autofunction:: .*\.(\w+)", section(PAGE, "Python interface"))
+    )
+
+
+def test_the_reference_has_every_check():
+    check = r"django_outbox_webhooks\.[EW]\d{3}"
+    checks = (DOCS / "reference/checks.md").read_text("utf-8")
+    assert set(re.findall(check, checks)) == set(re.findall(check, SOURCE))

@@ -1,0 +1,144 @@
+"""Diagnoses, metrics, pruning, erasure, and capturing webhooks in tests."""
+
+from datetime import timedelta
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import transaction
+from django.urls import reverse
+from django.utils import timezone
+from prometheus_client import CollectorRegistry
+from standardwebhooks import Webhook
+
+from django_outbox import webhooks
+from django_outbox.contrib import prometheus
+from django_outbox.models import Delivery, Destination, OutboxMessage
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.prune import prune
+from django_outbox.operations.status import collect_status
+from django_outbox.relay.loop import Relay
+from django_outbox.testing import Outbox
+from django_outbox.webhooks.models import Attempt, Endpoint
+from tests.conftest import EVERY_DATABASE
+from tests.support.webhooks import OUTBOX, place, send
+
+
+def ago(**duration):
+    return timezone.now() - timedelta(**duration)
+
+
+def problems():
+    return [each.code for each in diagnose(collect_status()) if each.code != "no_relay"]
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_a_missing_or_slow_sender_is_diagnosed(endpoint):
+    endpoint(), place(), Relay().drain()
+    assert problems() == []
+    Endpoint.objects.update(due_at=ago(hours=1))
+    assert problems() == ["no_webhook_sender"]
+    Destination.objects.update(not_before=ago(seconds=1))
+    assert problems() == []
+    Delivery.objects.update(available_at=ago(hours=1))
+    assert problems() == ["webhooks_behind"]
+    send()
+    assert problems() == []
+
+
+def test_the_dashboard_links_to_the_endpoints_that_get_nothing(endpoint, receiver, client):
+    receiver.answers = {"/gone": 410, "/failing": 500}
+    gone, failing, paused, unreadable = map(endpoint, ("/gone", "/failing", "/paused", "/"))
+    webhooks.pause_endpoint(paused)
+    Endpoint.objects.filter(pk=failing.pk).update(failures=1, failing_since=ago(hours=1))
+    place(), send(), send()
+    Endpoint.objects.filter(pk=unreadable.pk).update(last_error="unreadable")
+    client.force_login(User.objects.create(is_staff=True, is_superuser=True))
+
+    page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard"))
+
+    linked = {
+        each.code.removeprefix("webhook_endpoints_"): list(
+            client.get(url).context["cl"].result_list
+        )
+        for each, url in page.context["problems"]
+        if each.code != "no_relay"
+    }
+    assert linked == {
+        "unreadable": [unreadable],
+        "failing": [failing],
+        "disabled": [gone],
+        "paused": [paused],
+    }
+    place(), send()
+    assert "webhook_endpoints_unreadable" not in problems()
+
+
+def test_metrics_count_requests_and_endpoints(endpoint, receiver):
+    receiver.answers["/gone"] = 410
+    endpoint(), endpoint("/gone"), place()
+    registry = CollectorRegistry()
+    prometheus.install(registry)
+    try:
+        send()
+        value = registry.get_sample_value
+        for outcome in ("succeeded", "status"):
+            labels = {"topic": "order.placed", "outcome": outcome}
+            assert value("django_outbox_webhook_attempts_total", labels) == 1
+            assert value("django_outbox_webhook_seconds_count", {"outcome": outcome}) == 1
+        assert value("django_outbox_webhook_endpoints", {"state": "disabled"}) == 1
+    finally:
+        prometheus.uninstall(registry)
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_missed_events_and_attempts_have_a_retention_of_their_own(endpoint, receiver, configure):
+    configure(HEALTH_EVENTS=False)
+    receiver.answers["/"] = 410
+    made, expired, kept = endpoint(), place(), place()
+    send()
+    OutboxMessage.objects.update(published_at=ago(days=40))
+    Delivery.objects.update(finished_at=ago(days=29))
+    assert sum(prune().others.values()) == 0
+    Delivery.objects.filter(message_id=expired).update(finished_at=ago(days=31))
+    Attempt.objects.update(started_at=ago(days=8))
+
+    pruned = prune().others
+    prune()
+
+    assert (pruned["webhook_attempts"], pruned["missed_webhooks"]) == (1, 1)
+    assert OutboxMessage.objects.get().message_id == kept
+    webhooks.resume_endpoint(made)
+    assert webhooks.replay_events(made) == 1
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@pytest.mark.parametrize("has_consumers", [False, True])
+def test_drain_captures_webhooks_without_sending(
+    endpoint, receiver, outbox_settings, has_consumers
+):
+    if has_consumers:
+        database = {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}
+        outbox_settings(
+            PUBLISHERS={**OUTBOX["PUBLISHERS"], "database": database},
+            ROUTES=[("#", {"publisher": ["database", "default"]})],
+        )
+    outbox = Outbox()
+    outbox.clear()
+    with transaction.atomic():
+        made, paused, disabled = endpoint(ordered=True, rate_limit=0.01), endpoint(), endpoint()
+        webhooks.pause_endpoint(paused), webhooks.disable_endpoint(disabled), endpoint(owner="b")
+        for n in range(3):
+            place(n=n, aggregate=("order", "1"))
+
+        outbox.drain(twice=True), outbox.drain()
+
+        assert [(each.endpoint_id, each.data["n"]) for each in outbox.webhooks] == [
+            (made.pk, n) for n in range(3)
+        ]
+        first = outbox.webhooks[0]
+        assert Webhook(made.secret).verify(first.body, first.headers)["type"] == first.topic
+        webhooks.resume_endpoint(paused), webhooks.send_test_event(made), outbox.drain()
+        assert len(outbox.webhooks) == 7
+    assert receiver.connections == 0
+    outbox.clear()
+    assert outbox.webhooks == []
