@@ -7,6 +7,7 @@ Two variables make a service of it: ``DATABASE_URL`` (PostgreSQL, MySQL, MariaDB
 
 ``SEND_RECEIPTS=true`` mails a receipt for each payment, which the relay prints on its console.
 ``STRIPE_WEBHOOK_SECRET`` records payments from Stripe's webhooks at ``/webhooks/stripe/``.
+``SEND_WEBHOOKS=true`` sends each issued invoice to the endpoints that you add for its customer in the admin.
 """
 
 from __future__ import annotations
@@ -175,6 +176,22 @@ if STRIPE_WEBHOOK_SECRET:
             "SECRETS": [STRIPE_WEBHOOK_SECRET],
         }
     }
+
+SEND_WEBHOOKS = env.bool("SEND_WEBHOOKS", default=False)
+if SEND_WEBHOOKS:
+    INSTALLED_APPS = list(dict.fromkeys([*INSTALLED_APPS, "django_outbox.webhooks"]))
+    OUTBOX["PUBLISHERS"] = {
+        "default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"},
+        **OUTBOX.get("PUBLISHERS", {}),
+        "webhooks": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"},
+    }
+    OUTBOX["ROUTES"] = [
+        ("webhook-endpoint.*", {"publisher": "webhooks"}),  # The example has no consumer for them.
+        ("invoice.*", {"publisher": ["default", "webhooks"]}),
+        *OUTBOX["ROUTES"],
+    ]
+    if DEBUG:  # Allow a receiver on this machine.
+        OUTBOX_WEBHOOKS |= {"ALLOW_HTTP": True, "ALLOWED_NETWORKS": ["127.0.0.1"]}
 
 LOGGING = {
     "version": 1,

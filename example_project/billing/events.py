@@ -11,7 +11,10 @@ from datetime import date
 from decimal import Decimal
 from typing import Any, ClassVar
 
+from django.conf import settings
+
 from django_outbox.event_types import event_type
+from django_outbox.webhooks import webhook_event
 from example_project.database import ID
 
 MONEY: dict[str, Any] = {"type": "string", "pattern": r"^-?[0-9]+\.[0-9]{2}$"}
@@ -66,6 +69,11 @@ class InvoiceIssued:
         "required": ["invoice_id", "number", "issued_on", "total", "currency", "customer"],
         "additionalProperties": False,
     }
+
+
+if settings.SEND_WEBHOOKS:
+    # A project that always sends webhooks writes this as a decorator above @event_type.
+    webhook_event(owner="/customer/id")(InvoiceIssued)
 
 
 @event_type("invoice.paid", aggregate_id="/invoice_id")
