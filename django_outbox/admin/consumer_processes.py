@@ -45,6 +45,6 @@ class ConsumerProcessAdmin(ReadOnlyAdmin[ConsumerProcess]):
     @admin.display(description=_("last errors"), empty_value="-")
     def last_errors(self, row: ConsumerProcess) -> str:
         """Return the last error of each consumer that has failed."""
-        failed = [each for each in process_seen(row).reports if each.failed]
+        failed = [each for each in process_seen(row).reports if each.error]
         errors = dict.fromkeys((each.consumer or each.queue, each.error) for each in failed)
         return format_html_join("", "<div>{}: {}</div>", errors)

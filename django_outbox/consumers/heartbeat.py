@@ -102,7 +102,7 @@ class _Heartbeat:
 
     def _run(self) -> None:
         while True:
-            self._wake.wait(INTERVAL - _MIN_INTERVAL)
+            self._wake.wait(max(INTERVAL - _MIN_INTERVAL, 0))
             self._wake.clear()
             is_last = self._stopping.is_set()
             try:

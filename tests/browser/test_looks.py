@@ -14,6 +14,7 @@ from django_outbox.models import CallState, ExternalCall, RelayProcess, Status
 from tests.browser.conftest import LIST
 from tests.integration.admin.conftest import make, one_in_every_state
 from tests.integration.admin.test_dead_letters import letters, plant
+from tests.integration.operations.test_status import deliver, process
 from tests.support.plants import Plant
 from tests.support.threads import wait_until
 
@@ -36,7 +37,29 @@ def everything(person: Any) -> dict[str, Any]:
     RelayProcess.objects.create(name="host-with-a-rather-long-name.example.org:4711", topics="#")
     RelayProcess.objects.create(name="host:2", topics="#", breakers=outage)
     for topic in ("invoice.issued", "customer.address.changed.by.themselves"):
-        make(topic=topic, last_error="no queue is bound for its topic: 312 NO_ROUTE", attempts=10)
+        make(
+            topic=topic,
+            last_error="no queue is bound for its topic: 312 NO_ROUTE",
+            last_cause="returned",
+            attempts=10,
+        )
+    deliver("ledger", 37, available_at=timezone.now() - timedelta(minutes=6))
+    deliver("send-the-welcome-mail-to-new-customers", 2, status="dead", last_cause="raised")
+    process("worker-1:17", {"seen_at": timezone.now() - timedelta(minutes=6), "handled": 120_433})
+    failing = {
+        "recently_handled": 90,
+        "recently_failed": 14,
+        "cause": "raised",
+        "error": "KeyError",
+    }
+    process("worker-2:18", consumer="send-the-welcome-mail-to-new-customers", **failing)
+    process(
+        "worker-3:19",
+        transport="celery",
+        queue="reports",
+        consumer="reports.tasks.render",
+        recently_handled=7,
+    )
     message_id = make(Status.PUBLISHED, topic="order.placed").message_id
     call = ExternalCall.objects.create(
         consumer="payments",
@@ -73,7 +96,7 @@ def open_page(somebody: Any, name: str, messages: dict[str, Any]) -> Page:
 
 EVERY_PERMISSION = (
     *("view", "requeue", "discard", "replay", "reveal"),
-    *("view_externalcall", "resolve_externalcall"),
+    *("view_externalcall", "resolve_externalcall", "view_relayprocess", "view_consumerprocess"),
 )
 
 
@@ -99,6 +122,15 @@ def test_at_400_px_nothing_has_to_be_scrolled_sideways(
     somebody = sit_down(*EVERY_PERMISSION, viewport={"width": 400, "height": 800})
     open_page(somebody, name, everything)
     assert somebody.fits()
+
+
+@pytest.mark.parametrize(("width", "height"), [(1280, 720), (400, 800)])
+def test_the_first_message_is_above_the_fold(
+    width: int, height: int, sit_down: Any, everything: Any
+):
+    somebody = sit_down(*EVERY_PERMISSION, viewport={"width": width, "height": height})
+    page = open_page(somebody, "list", everything)
+    expect(page.locator("#result_list tbody tr").first).to_be_in_viewport(timeout=1000)
 
 
 def test_dead_letters_can_be_read_by_everybody_and_on_a_telephone(

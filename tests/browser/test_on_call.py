@@ -24,13 +24,13 @@ def confirm(page: Page, act: str, reason: str = "the queue is bound now") -> Non
 
 @pytest.mark.parametrize("script", [True, False], ids=["with JavaScript", "without JavaScript"])
 def test_a_dead_message_is_found_understood_requeued_and_published(script: bool, sit_down: Any):
-    dead = make(topic="invoice.issued", last_error=WHY, attempts=10, size=40)
+    dead = make(topic="invoice.issued", last_error=WHY, last_cause="returned", attempts=10, size=40)
     somebody = sit_down("view", "requeue", java_script_enabled=script)
     page = somebody.visit() if script else somebody.page
     if not script:
         page.goto(f"{somebody.address}{LIST}")
-        page.get_by_role("link", name="Open the dashboard").click()
-    page.get_by_role("link", name="View these messages").click()
+    page.get_by_role("link", name="Open the dashboard").click()
+    page.get_by_role("link", name="Requeue or discard").click()
     page.get_by_role("link", name=re.compile("invoice.issued.*" + str(dead.message_id))).click()
     expect(page.get_by_text(WHY)).to_be_visible()
     expect(page.get_by_text("The broker could not route the message")).to_be_visible()
@@ -53,6 +53,7 @@ def test_everything_that_matches_is_confirmed_first(sit_down: Any):
     other = make(topic="order.placed", last_error="nack")
     somebody = sit_down("view", "discard")
     page = somebody.visit(f"{LIST}?state=dead")
+    page.locator(".outbox-more summary").click()
     page.get_by_label("Topic", exact=False).first.fill("invoice.*")
     page.get_by_role("button", name="Filter").click()
     page.get_by_role("button", name="Discard everything that matches…").click()
@@ -116,9 +117,9 @@ def tile(page: Page, state: str) -> Any:
 def test_the_dashboard_refreshes_itself(path: str, sit_down: Any):
     somebody = sit_down("view")
     page = somebody.visit(path)
-    expect(tile(page, "dead")).to_have_text("0")
+    expect(page.locator(".outbox-status-warning")).to_be_visible()
     make()
-    expect(tile(page, "dead")).to_have_text("1")
+    expect(page.locator(".outbox-status-error")).to_contain_text("1 dead message")
     assert somebody.complaints == []
 
 
@@ -164,7 +165,7 @@ def test_a_refresh_leaves_the_focus_where_it_is(sit_down: Any):
     RelayProcess.objects.create(name="host:1")
     make()
     page = sit_down("view").visit(f"{LIST}dashboard/")
-    link = page.get_by_role("link", name="View these messages")
+    link = page.get_by_role("link", name="Requeue or discard")
     link.focus()
     make()
     expect(tile(page, "dead")).to_have_text("2")
@@ -183,3 +184,15 @@ def test_what_failed_in_one_way_is_requeued_from_the_dashboard(sit_down: Any):
     expect(page.get_by_text("2 messages requeued.")).to_be_visible()
     assert set(OutboxMessage.objects.pending()) == set(mended)
     assert somebody.complaints == []
+
+
+def test_a_problem_is_reached_and_acted_on_by_keyboard(sit_down: Any):
+    RelayProcess.objects.create(name="host:1")
+    make()
+    page = sit_down("view").visit(f"{LIST}dashboard/")
+    page.get_by_role("link", name="What to do").focus()
+    page.keyboard.press("Enter")
+    page.keyboard.press("Tab")
+    expect(page.get_by_role("link", name="Requeue or discard")).to_be_focused()
+    page.keyboard.press("Enter")
+    expect(page).to_have_url(re.compile("state=dead"))

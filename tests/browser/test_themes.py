@@ -67,10 +67,10 @@ def test_every_page_opens_and_messages_can_be_requeued(server, sit_down, everyth
 
     page = somebody.visit(f"{LIST}?state=dead")
     expect(page.get_by_role("search").locator("#outbox-text")).to_be_visible()
-    # The dashboard and the tabs are above the results and as wide as those, not beside the title.
+    # The status and the tabs are above the results and as wide as those, not beside the title.
     dashboard, tabs, results = (
         page.locator(each).bounding_box()
-        for each in (".outbox-dashboard", ".outbox-tabs", "#result_list")
+        for each in (".outbox-above", ".outbox-tabs", "#result_list")
     )
     assert dashboard["y"] < tabs["y"] < results["y"]
     assert min(dashboard["width"], tabs["width"]) > 0.9 * results["width"]

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 
 from django.db import connection
 
 from django_outbox import Message
-from django_outbox.consumers import consumer
+from django_outbox.consumers import consumer, heartbeat
+from django_outbox.relay import health
 from tests.testapp.models import LedgerEntry
 from tests.transports.behaviour import act, note
+
+if seconds := os.environ.get("CHILD_HEARTBEAT"):
+    heartbeat.INTERVAL = health.HEARTBEAT_INTERVAL = health.PROBE_INTERVAL = float(seconds)
 
 
 @consumer("invoice.*", name="ledger", max_attempts=3)
