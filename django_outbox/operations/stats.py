@@ -338,6 +338,8 @@ class RelaySeen:
     """The time when each open circuit breaker opened, by the relay's clock."""
     probes: Mapping[str, str] = field(default_factory=dict)
     """For each publisher whose broker the relay has checked, an empty string if it answered, or the reason."""
+    features: tuple[str, ...] = ()
+    """What the relay's code can do that older code cannot, such as "deliveries"."""
 
     @property
     def state(self) -> str:
@@ -573,6 +575,7 @@ def _relays(alias: str) -> tuple[RelaySeen, ...]:
                 if "since" in breaker
             },
             each.probes or {},
+            tuple((each.features or "").split()),
         )
         for each in known
     )

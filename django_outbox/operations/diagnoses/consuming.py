@@ -9,6 +9,7 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.consumers.registry import is_registered
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
@@ -51,6 +52,11 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         elif row.kind == QUEUE:
             advice = _(
                 "Start manage.py outbox_consume or the worker for this queue. No messages are lost."
+            )
+        elif row.transport == "database" and not is_registered(row.name):
+            advice = _(
+                "This code does not declare the consumer. Start a worker with the code that does, or"
+                " remove the consumer with manage.py outbox_consumers --remove."
             )
         last = next((each for each in stats.consumers if row.name in each.consumes), None)
         yield Diagnosis(

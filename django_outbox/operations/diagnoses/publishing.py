@@ -9,6 +9,7 @@ from django.utils.translation import ngettext
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
+from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.selection import Selection
@@ -68,6 +69,31 @@ def relay_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     details = " ".join(last_seen(each.name, with_zone(each.seen_at)) for each in missing)
     yield Diagnosis(
         "relay_missing", Level.WARNING, "", summary % len(missing), advice, _relays(), details
+    )
+
+
+def relay_too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the running relays that cannot create the deliveries which the settings ask for."""
+    older = [each.name for each in stats.relays_alive if "deliveries" not in each.features]
+    if not (older and uses_deliveries(outbox_settings())):
+        return
+    summary = ngettext(
+        "%d running relay is too old to create deliveries.",
+        "%d running relays are too old to create deliveries.",
+        len(older),
+    )
+    advice = _(
+        "Upgrade or stop the older relays. They publish by their own settings, so a consumer or publisher"
+        " that only the new settings name misses those messages."
+    )
+    yield Diagnosis(
+        "relay_too_old",
+        Level.WARNING,
+        "",
+        summary % len(older),
+        advice,
+        _relays(),
+        ", ".join(older),
     )
 
 
@@ -228,6 +254,7 @@ def _relays() -> Button:
 CONDITIONS: tuple[Condition, ...] = (
     no_relay,
     relay_missing,
+    relay_too_old,
     broker_down,
     broker_unreachable,
     missing_key,

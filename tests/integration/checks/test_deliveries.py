@@ -8,6 +8,8 @@ from django_outbox.conf import LOCAL_PUBLISHER, settings_problems
 from django_outbox.consumers.registry import register_declared
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.models import RelayProcess
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.stats import collect_stats
 from django_outbox.relay.loop import Relay
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed
 
@@ -16,6 +18,10 @@ TWO = {**PUBLISHERS, "local": {"BACKEND": LOCAL_PUBLISHER}}
 
 def ids(check):
     return [each.id for each in check(databases=["default"])]
+
+
+def codes():
+    return [each.code for each in diagnose(collect_stats())]
 
 
 @pytest.mark.parametrize(
@@ -63,8 +69,13 @@ def test_an_older_relay_is_reported_while_it_runs(database, outbox_settings):
     assert ids(deliveries.check_relays) == []
     outbox_settings(PUBLISHERS=PUBLISHERS)
     assert ids(deliveries.check_relays) == ["django_outbox.W117"]
+    assert "relay_too_old" in codes()
     older.delete()
     found = []
-    Relay(watcher=lambda condition: found.append(ids(deliveries.check_relays))).drain()
+    Relay(
+        watcher=lambda condition: found.append(
+            ids(deliveries.check_relays) or "relay_too_old" in codes()
+        )
+    ).drain()
     assert found
     assert not any(found)
