@@ -93,7 +93,8 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         stores = AllDeadLetters(needs_database=True)
         queues = stores.queues()
         if selection is not None and queues:
-            queue, letter_id = form.cleaned_data["queue"] or queues[0], form.cleaned_data["id"]
+            queue = form.cleaned_data["queue"] or stores.first_with_letters() or queues[0]
+            letter_id = form.cleaned_data["id"]
             if queue not in queues:
                 raise Http404
             store = stores.store_of(queue)

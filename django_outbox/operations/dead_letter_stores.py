@@ -52,6 +52,11 @@ class AllDeadLetters:
                 numbers |= self._brokers.count(others)
         return numbers
 
+    def first_with_letters(self) -> str:
+        """Return the first queue in the database that has dead letters, or an empty string."""
+        numbers = self.count(list(self._in_tables))
+        return next((queue for queue, number in numbers.items() if number), "")
+
     def store_of(self, queue: str) -> SearchableStore:
         """Return the store that has this queue, which must be one that ``queues()`` has returned."""
         store = self._in_tables.get(queue) or self._brokers

@@ -64,16 +64,6 @@ def compared(destination: Destination) -> Stored:
     return Stored(destination, declared is not None, undeclared)
 
 
-def undeclared_consumers(using: str | None = None) -> list[Stored]:
-    """Return the stored consumers that this code does not declare, or declares with fewer patterns."""
-    return [
-        each
-        for each in stored_destinations(using)
-        if each.destination.kind == DestinationKind.CONSUMER
-        and (not each.is_in_use or each.undeclared_patterns)
-    ]
-
-
 def older_relays(using: str | None = None) -> list[str]:
     """Return the names of the running relays that know no deliveries, if the settings use deliveries."""
     if not uses_deliveries(outbox_settings()):

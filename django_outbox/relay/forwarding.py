@@ -27,7 +27,6 @@ from django_outbox.batches import (
     Retry,
     Settlement,
 )
-from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import OutboxSettings
 from django_outbox.databases import Database
 from django_outbox.databases.claims import Lease
@@ -128,7 +127,7 @@ class Forwarder:
         except DatabaseError as error:
             if not is_unmigrated(error):
                 raise
-            return set()
+            names = set()
         for route in self._routes.routes:
             if route.other_publishers:
                 names.update(route.publishers)
@@ -261,30 +260,37 @@ class Forwarder:
     def _write(self, outcomes: Sequence[tuple[ClaimedDelivery, Settlement]]) -> None:
         store = self._store
         done, released, unroutable = [], [], []
-        by_cause = defaultdict[str, list[int]](list)
         for delivery, settlement in outcomes:
-            if isinstance(settlement, Retry | Dead):
-                by_cause[settlement.last_cause[:CAUSE_LENGTH]].append(delivery.id)
             match settlement:
                 case Published():
                     done.append(delivery)
                 case Retry():
                     is_free = settlement.refund or settlement.holds_place
                     attempts = delivery.failures + (settlement.is_charged and not is_free)
-                    store.retry(delivery, settlement.delay, attempts, settlement.reason)
+                    store.retry(
+                        delivery,
+                        settlement.delay,
+                        attempts,
+                        settlement.reason,
+                        settlement.last_cause,
+                    )
                     if not settlement.is_charged:
                         unroutable.append(delivery.id)
                 case Dead():
                     attempts = delivery.failures + (settlement.cause != "abandoned")
-                    store.end(delivery, DeliveryStatus.DEAD, attempts, settlement.reason)
+                    store.end(
+                        delivery,
+                        DeliveryStatus.DEAD,
+                        attempts,
+                        settlement.reason,
+                        settlement.last_cause,
+                    )
                 case Expired():
                     store.end(delivery, DeliveryStatus.DISCARDED, delivery.failures, "expired")
                 case _:
                     released.append(delivery)
         if done:
             store.finish(done)
-        for cause, ids in by_cause.items():
-            self._deliveries.filter(id__in=ids).update(last_cause=cause)
         if unroutable:
             first = self._deliveries.filter(id__in=unroutable, unroutable_since=None)
             first.update(unroutable_since=DatabaseNow())

@@ -26,9 +26,8 @@ class Command(ActionCommand):
 
     help = (
         "Sends published messages again with the same message ids. By default the relay"
-        " sends them to all consumers. With --new-consumer, they go directly to that"
-        " consumer's queue. Consumers skip messages that they have already handled, unless you"
-        " add --force."
+        " sends them to all consumers. With --consumer, they go only to that consumer."
+        " Consumers skip messages that they have already handled, unless you add --force."
         " Celery tasks run again, so task messages are included only if you select them with"
         " --id, --correlation-id or --topic 'celery-task.…'."
     )
