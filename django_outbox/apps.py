@@ -42,9 +42,11 @@ class OutboxConfig(AppConfig):
             register_consumer()
         if apps.is_installed("django_outbox.encryption"):
             from django_outbox.encryption.rotation import register_source
+            from django_outbox.operations import erasure
             from django_outbox.operations.answer_reencryption import OutcomeSource, ResponseSource
             from django_outbox.operations.reencryption import PayloadSource
 
             register_source(PayloadSource())
             register_source(ResponseSource())
             register_source(OutcomeSource())
+            erasure.install()

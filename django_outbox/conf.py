@@ -29,7 +29,7 @@ from django_outbox.policies import (
     Retention,
     RetryPolicy,
 )
-from django_outbox.routing import Kind, OnDead, Ordering, Route, Routes, pattern_regex
+from django_outbox.routing import Kind, OnDead, Ordering, Route, Routes, form_problem, pattern_regex
 
 LOCAL_PUBLISHER = "django_outbox.publishers.local.LocalPublisher"
 
@@ -51,6 +51,7 @@ class OutboxSettings:
     require_event_types: bool = False
     seal_responses: bool = False
     seal_outcomes: bool = False
+    erasure_topic: str = ""
     max_message_bytes: int = 1024 * 1024
     batch_size: int = 500
     batch_bytes: int = 4 * 1024 * 1024
@@ -304,6 +305,12 @@ def _dict(value: Any, *, example: str) -> Mapping[str, Any]:
     return value
 
 
+def _topic(value: Any) -> str:
+    if value != "" and (not isinstance(value, str) or form_problem(value)):
+        raise WrongValue("must be a topic.", 'For example "privacy.subject_erased".')
+    return str(value)
+
+
 def _source(value: Any) -> str:
     if len(text(value).encode(errors="replace")) > 255:
         raise WrongValue(
@@ -389,6 +396,7 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "REQUIRE_EVENT_TYPES": flag,
     "SEAL_RESPONSES": flag,
     "SEAL_OUTCOMES": flag,
+    "ERASURE_TOPIC": _topic,
     "MAX_MESSAGE_BYTES": _count,
     "BATCH_SIZE": _count,
     "BATCH_BYTES": _count,

@@ -248,7 +248,8 @@ class ConsumerMixin:
     """Makes a Celery task class a consumer, as in ``class BookInvoice(ConsumerMixin, Task)``.
 
     ``run(self, message)`` is the handler. Its return value is ignored, and the task's result is
-    ``"handled"``, ``"duplicate"`` or ``"stale"``. ``self.retry``, ``autoretry_for`` and time limits
+    ``"handled"``, ``"duplicate"``, ``"stale"`` or ``"erased"``.
+    ``self.retry``, ``autoretry_for`` and time limits
     work as in any task, and they roll back the handler's transaction. Raise ``RejectMessage`` to
     dead-letter the message, or ``PostponeMessage`` to have it redelivered later.
 

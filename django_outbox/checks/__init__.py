@@ -48,6 +48,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     settings.check_source,
     settings.check_topics,
     event_types.check_typed_consumers,
+    event_types.check_subjects,
     settings.check_topology,
     settings.check_debezium,
     idempotency.check_sealing,

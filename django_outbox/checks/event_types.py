@@ -6,12 +6,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
+from django.apps import apps
 from django.core.checks import CheckMessage
+from django.core.checks import Error as CheckError
 from django.core.checks import Warning as CheckWarning
 from django.db import DatabaseError, transaction
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import outbox_alias
+from django_outbox.encryption.subject_keys import database_problem
+from django_outbox.encryption.subjects import topic_subjects
 from django_outbox.event_types.registry import (
     all_event_types,
     event_types_of,
@@ -64,3 +69,25 @@ def check_index_tags(databases: Sequence[str] | None = None, **kwargs: Any) -> l
         )
         for each in stale
     ]
+
+
+def check_subjects(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Check that the events of persons, and the erasure event, can be written with their keys."""
+    settings = outbox_settings()
+    if not (topic_subjects or settings.erasure_topic):
+        return
+    problem: str | None = "'django_outbox.encryption' is not in INSTALLED_APPS."
+    if apps.is_installed("django_outbox.encryption"):
+        problem = database_problem(outbox_alias())
+    if problem:
+        yield CheckError(
+            f"An event type names a subject or OUTBOX['ERASURE_TOPIC'] is set, but {problem}",
+            hint="A person's key must be written in the same SQL transaction as their events.",
+            id="django_outbox.E150",
+        )
+    if settings.erasure_topic and settings.routes.route_for(settings.erasure_topic) is None:
+        yield CheckError(
+            "No route matches OUTBOX['ERASURE_TOPIC'], so every erasure would fail.",
+            hint=f"Add a pattern for {settings.erasure_topic!r} to OUTBOX['ROUTES'].",
+            id="django_outbox.E151",
+        )

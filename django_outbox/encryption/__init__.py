@@ -2,7 +2,8 @@
 
 To learn the code, read how a value is encrypted (``fields``, ``crypto``, ``keyrings``), then how it
 is looked up (``blind_index``, ``queries``), then how keys are rotated (``rotation``,
-``fingerprints``). The module ``jwe`` encrypts payload fields.
+``fingerprints``). The module ``jwe`` encrypts payload fields. For the keys of persons, read
+``subjects``, ``subject_keys``, ``subject_fields`` and ``erasure``.
 
 This package is a separate Django app with the label ``django_outbox_encryption``. It imports
 nothing else from django_outbox, so it can be used alone. Users' migrations import the fields from
@@ -18,9 +19,11 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_outbox.encryption.blind_index import BlindIndexField
     from django_outbox.encryption.conf import keyring, reload_keyrings
+    from django_outbox.encryption.erasure import begin_anew, erase, export_subject
     from django_outbox.encryption.field_types import EncryptedJSONField
     from django_outbox.encryption.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
+    from django_outbox.encryption.subject_keys import is_erased
     from django_outbox.encryption.subjects import Erased, Subject
     from django_outbox.encryption.typed_fields import (
         EncryptedBinaryField,
@@ -40,6 +43,10 @@ _HOMES = {
     "Erased": "subjects",
     "Subject": "subjects",
     "Undecryptable": "masking",
+    "begin_anew": "erasure",
+    "erase": "erasure",
+    "export_subject": "erasure",
+    "is_erased": "subject_keys",
     "keyring": "conf",
     "mask": "masking",
     "masked": "masking",
@@ -63,6 +70,10 @@ __all__ = [
     "Erased",
     "Subject",
     "Undecryptable",
+    "begin_anew",
+    "erase",
+    "export_subject",
+    "is_erased",
     "keyring",
     "mask",
     "masked",

@@ -1,4 +1,4 @@
-"""Search encrypted fields in the admin.
+"""Search encrypted fields and erase persons in the admin.
 
 Importing this module also registers the key status page on the default admin site.
 """
@@ -13,9 +13,12 @@ from django.apps import apps
 from django.contrib import admin
 from django.db.models import Model, Q, QuerySet
 
+from django_outbox.encryption.erasure_admin import EraseMixin
 from django_outbox.encryption.key_admin import register
 from django_outbox.encryption.normalisers import normalise
 from django_outbox.encryption.queries import encrypted_field_at
+
+__all__ = ["BlindSearchMixin", "EraseMixin", "register"]
 
 
 class BlindSearchMixin:

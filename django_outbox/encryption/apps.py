@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
 
@@ -23,12 +23,16 @@ class EncryptionConfig(AppConfig):
             checks,
             debug,
             decryptor_checks,
+            erasure,
             fingerprints,
             key_checks,
             ordering,
             overwrites,
             queries,
             rest_framework,
+            rotation,
+            subject_checks,
+            subject_rotation,
             uniqueness,
         )
 
@@ -36,12 +40,15 @@ class EncryptionConfig(AppConfig):
         checks.register()
         key_checks.register()
         decryptor_checks.register()
+        subject_checks.register()
+        rotation.source_finders.add(subject_rotation.sources)
         queries.register()
         debug.install()
         uniqueness.install()
         overwrites.install()
         ordering.install()
         rest_framework.install()
+        pre_save.connect(erasure.keep_erased, sender=self.get_model("SubjectKey"))
         post_migrate.connect(
             fingerprints.record_after_migrate,
             sender=self,

@@ -20,7 +20,15 @@ from django.core.checks import CheckMessage
 from django.db import DatabaseError, connections, router, transaction
 from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
 
-from django_outbox.encryption import compat, conf, crypto, fingerprints, normalisers, rotation
+from django_outbox.encryption import (
+    compat,
+    conf,
+    crypto,
+    fingerprints,
+    normalisers,
+    rotation,
+    subject_keys,
+)
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
@@ -551,7 +559,10 @@ def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) ->
     for raw in filter(crypto.looks_sealed, source.stored(alias, sample=True)):
         for context in (own, *known):
             with suppress(EncryptionError):
-                crypto.open_stored(raw, ring, context)
+                if key_id := crypto.subject_key_id(raw):
+                    crypto.open_for_subject(raw, subject_keys.secret_by_id(key_id, alias), context)
+                else:
+                    crypto.open_stored(raw, ring, context)
                 if context not in (own, source.field.original_context):
                     return context
                 break

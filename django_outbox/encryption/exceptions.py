@@ -142,3 +142,7 @@ class ErasureRefused(EncryptionError):
 def is_about_erased(error: BaseException) -> bool:
     """Return whether the error is ``SubjectErased``, or was raised explicitly from one."""
     return isinstance(error, SubjectErased) or isinstance(error.__cause__, SubjectErased)
+
+
+class JournalError(EncryptionError):
+    """The journal of erasures could not be read or written."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from django.contrib import admin
@@ -47,6 +48,9 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
             ],
             "topic_keys": report.topic_keys,
             "exports": report.exports,
+            "pending_erasures": sorted(
+                Counter(kid for each in report.pending_erasures for kid in each.waits_for).items()
+            ),
             "problems": report.problems,
             "is_counted": is_counted,
             **(extra_context or {}),

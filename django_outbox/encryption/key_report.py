@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from django_outbox.encryption import conf, fingerprints, rotation
@@ -13,6 +13,7 @@ from django_outbox.encryption.keyrings import Keyring, KeyState
 from django_outbox.encryption.locations import Location
 from django_outbox.encryption.models import ExportedKey, KeyFingerprint
 from django_outbox.encryption.rotation import Census, Source, Task
+from django_outbox.encryption.subject_rotation import PendingErasure, pending_erasures
 from django_outbox.encryption.survey import Inspectable, locations_of, survey
 
 
@@ -167,6 +168,8 @@ class KeyReport:
     problems: list[str]
     #: The problems that are caused by values whose key is unavailable.
     unreadable: list[Unreadable]
+    #: The erasures that are not yet final in backups.
+    pending_erasures: list[PendingErasure] = field(default_factory=list)
 
     def lines(self) -> Iterator[str]:
         """Yield the report as lines of text."""
@@ -192,6 +195,7 @@ class KeyReport:
                     parts.append(f"not indexed {counted.untagged:,}")
                 counts = f": {', '.join(parts)}" if parts else ""
                 yield f"{source} ({using}): {counted.total:,} values{counts}"
+        yield from map(str, self.pending_erasures)
         for problem in self.problems:
             yield f"PROBLEM {problem}"
 
@@ -257,4 +261,5 @@ def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport
                 lost += without_key
                 problems += (f"{each} {each.HINT}" for each in failed)
     exports = list(_exports(rings[conf.DEFAULT])) if conf.DEFAULT in rings else []
-    return KeyReport(keys, topics, exports, values, [*problems, *map(str, lost)], lost)
+    pending = list(pending_erasures(rings[conf.SUBJECTS])) if conf.SUBJECTS in rings else []
+    return KeyReport(keys, topics, exports, values, [*problems, *map(str, lost)], lost, pending)

@@ -45,18 +45,18 @@ def in_tenant(name: str | None) -> AbstractContextManager[object]:
     return nullcontext() if hook is None else hook.activate(name)
 
 
-def databases_with(model: Any) -> Iterator[str]:
+def databases_with(model: Any, among: Collection[str] | None = None) -> Iterator[str]:
     """Yield one alias for each database that has the model's table, skipping replicas.
 
     The database that the model is written to comes first, then "default". While a tenant is active,
-    only the database that the model is written to is inspected.
+    only the database that the model is written to is inspected. ``among`` limits the aliases.
     """
     seen: set[tuple[str, ...]] = set()
     home = router.db_for_write(model)
     hook = detected()
     aliases = list(connections) if hook is None or hook.current() is None else [home]
     for alias in sorted(aliases, key=lambda alias: (alias != home, alias != DEFAULT_DB_ALIAS)):
-        if not is_configured(alias):
+        if not is_configured(alias) or (among is not None and alias not in among):
             continue
         # A router may keep migrations off a database that the model is written to.
         if alias != home and (not router.allow_migrate_model(alias, model) or is_replica(alias)):

@@ -46,6 +46,7 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
     PlaintextFound,
     StillInUse,
+    SubjectErased,
     UnknownKey,
 )
 from django_outbox.encryption.fields import EncryptedField, column_text, encrypted_fields
@@ -72,7 +73,7 @@ class Census:
     untagged: int = 0
     #: Persons' keys, by the id of the key in the keyring ``subjects`` that wraps them.
     wrapping_kids: Mapping[str, int] = field(default_factory=dict)
-    #: Values that are encrypted with a person's key, or have been erased.
+    #: Values that are encrypted with a person's key.
     per_subject: int = 0
 
     def of_ring(self, name: str) -> Mapping[str, int]:
@@ -172,6 +173,8 @@ class Source(Protocol):
 
 
 _registered: dict[str, Source] = {}
+#: Functions that return the sources for other columns. ``subject_rotation`` has one.
+source_finders: set[Callable[[], Iterable[Source]]] = set()
 
 
 def register_source(source: Source) -> None:
@@ -186,7 +189,8 @@ def register_source(source: Source) -> None:
 
 def sources() -> list[Source]:
     """Return a source for each encrypted field, sorted by name, and the registered sources."""
-    columns = [FieldSource(each) for each in encrypted_fields()]
+    columns: list[Source] = [FieldSource(f) for f in encrypted_fields() if f.subject is None]
+    columns += (source for find in source_finders for source in find())
     return [*sorted(columns, key=lambda source: source.name), *_registered.values()]
 
 
@@ -346,6 +350,8 @@ def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
 _TRIES = 6
 #: The number of rows to sample from each end of a table when a full scan would take too long.
 _SAMPLE = 500
+#: Stands for the id of any person's key in counts. No key of a keyring can have this id.
+_OF_A_PERSON = "(of a person)"
 
 
 class FieldSource:
@@ -373,8 +379,8 @@ class FieldSource:
                 index_kids[index_kid] += count
             elif kid and self.field.blind_index is not None:
                 untagged += count
-        keyless = kids.pop("", 0)
-        return Census(dict(kids), dict(index_kids), keyless, untagged)
+        keyless, per_subject = kids.pop("", 0), kids.pop(_OF_A_PERSON, 0)
+        return Census(dict(kids), dict(index_kids), keyless, untagged, per_subject=per_subject)
 
     def _count_by_kids(self, using: str) -> Iterator[tuple[str, str, int]]:
         """Yield (key id, index key id, number of values). A combination may occur repeatedly."""
@@ -385,7 +391,7 @@ class FieldSource:
                 yield ("", "", 1) if self.field.is_clear(raw, using) else (*_kids_in(raw), 1)
         elif rows.exists():  # Far cheaper than compiling the grouped query.
             groups = rows.annotate(
-                outbox_kid=_kid_and_dot(self._stored),
+                outbox_kid=kid_and_dot(self._stored),
                 outbox_index_kid=_index_kid_and_colon(self._stored),
             ).values_list("outbox_kid", "outbox_index_kid")
             for kid, index_kid, count in groups.annotate(n=Count("pk")):
@@ -405,7 +411,7 @@ class FieldSource:
         if not self._has_to_open(task):
             rows = rows.exclude(self._names_primary_keys(task))
         current = ExpressionWrapper(self._names_primary_keys(task), output_field=BooleanField())
-        batch = _batch(rows.values_list("pk", self._stored, current), after, task.limit)
+        batch = next_batch(rows.values_list("pk", self._stored, current), after, task.limit)
         changes: list[Change] = []
         failures: list[UnchangedRow] = []
         for pk, raw, is_current in batch:
@@ -443,11 +449,11 @@ class FieldSource:
             rows = all_rows(self.field.model, using).values_list("pk", self._stored)
             # NULL is skipped here: filtering a sparse column would make the database scan the table.
             ends = chain(rows.order_by("pk")[:_SAMPLE], rows.order_by("-pk")[:_SAMPLE])
-            yield from (column_text(raw) for _, raw in ends if raw is not None)
+            yield from (column_text(raw) for _, raw in ends if raw not in (None, crypto.ERASED))
             return
         after: Any = None
         rows = self._rows(using).values_list("pk", self._stored)
-        while batch := _batch(rows, after, 2000):
+        while batch := next_batch(rows, after, 2000):
             yield from (column_text(raw) for _, raw in batch)
             after = batch[-1][0]
 
@@ -468,7 +474,9 @@ class FieldSource:
             if not crypto.is_well_formed(raw) or self.field.is_clear(raw, using):
                 continue
             try:
-                self.field.decrypt(raw, ring)
+                self.field.decrypt(raw, ring, using)
+            except (SubjectErased, KeyringError):
+                continue  # The checks of the keyrings report a missing keyring.
             except EncryptionError:
                 yield _kids_in(raw)[0], False
             else:
@@ -484,7 +492,10 @@ class FieldSource:
         if index is None or not crypto.looks_sealed(raw):
             return False
         try:
-            text = open_stored(raw, keyring(), self.field.seal_context).decode()
+            if crypto.subject_key_id(raw) is None:
+                text = open_stored(raw, keyring(), self.field.seal_context).decode()
+            else:
+                text = self.field.decrypt(raw, keyring(), using).decode()
         except EncryptionError:
             return False
         return crypto.parse(raw).tag not in index.tags(text, using)
@@ -505,7 +516,8 @@ class FieldSource:
 
     def _rows(self, using: str) -> Any:
         rows = all_rows(self.field.model, using)
-        return rows.exclude(**{f"{self.field.name}__isnull": True})
+        rows = rows.exclude(**{f"{self.field.name}__isnull": True})
+        return rows.exclude(Exact(self._stored, Value(crypto.ERASED)))
 
     def _names_primary_keys(self, task: Task) -> Q:
         """Return a condition that matches values which already use each keyring's primary key."""
@@ -518,26 +530,30 @@ class FieldSource:
 
     # Writing.
 
-    def _reencrypted(self, raw: str, task: Task) -> str:
+    def _plaintext(self, raw: str, using: str, wrapped: str | None = None) -> bytes:
         __traceback_hide__ = True
-        field, context = self.field, self.field.seal_context
-        tag: str | None
-        if field.is_clear(raw, task.using):
-            plaintext = field.plaintext_of(field.read_plaintext(raw))
-            tag, renew_tag = None, True
-        elif crypto.looks_sealed(raw):
-            plaintext = field.decrypt(raw, keyring())
-            tag = crypto.parse(raw).tag
-            # A history table may hold a token, and so a tag, of the column that it copies.
-            renew_tag = task.index or field.original_context is not None
-        else:
+        if self.field.is_clear(raw, using):
+            return self.field.plaintext_of(self.field.read_plaintext(raw))
+        if not crypto.looks_sealed(raw):
             raise PlaintextFound(
                 "the value is plaintext. To encrypt it, list the field in"
                 ' OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'
             )
+        return self.field.decrypt(raw, keyring(), using, wrapped)
+
+    def _reencrypted(self, raw: str, task: Task) -> str:
+        __traceback_hide__ = True
+        field, context = self.field, self.field.seal_context
+        try:
+            plaintext = self._plaintext(raw, task.using)
+        except SubjectErased:
+            return crypto.ERASED
+        is_clear = field.is_clear(raw, task.using)
+        tag = None if is_clear else crypto.parse(raw).tag
+        # A history table may hold a token, and so a tag, of the column that it copies.
+        renew_tag = is_clear or task.index or field.original_context is not None
         if renew_tag:
-            index = field.blind_index
-            tag = None if index is None else index.tag(plaintext.decode(), task.using)
+            tag = field.tag_for(plaintext, task.using)
         key = verify_for_writing(keyring(), task.using)
         return seal(plaintext, key, context, tag)
 
@@ -577,7 +593,7 @@ class FieldSource:
         return sum(update_rows([self.field], batch, using) for batch in batches)
 
 
-def _batch(rows: Any, after: Any, limit: int) -> list[Any]:
+def next_batch(rows: Any, after: Any, limit: int) -> list[Any]:
     """Return the next rows in primary key order. The primary key must be the first column."""
     if after is not None:
         rows = rows.filter(pk__gt=after)
@@ -592,7 +608,8 @@ def _batch(rows: Any, after: Any, limit: int) -> list[Any]:
 
 def _kids_in(raw: str) -> tuple[str, str]:
     token = crypto.parse(raw)
-    return token.kid, (token.tag or "").partition(":")[0]
+    kid = token.kid if crypto.subject_key_id(raw) is None else _OF_A_PERSON
+    return kid, (token.tag or "").partition(":")[0]
 
 
 def _bar(stored: Any) -> Any:
@@ -605,11 +622,15 @@ def _token_starts_with(stored: Any, prefix: str) -> Q:
     return Q(Exact(Substr(stored, _bar(stored) + 1, len(prefix)), Value(prefix)))
 
 
-def _kid_and_dot(stored: Any) -> Any:
+def kid_and_dot(stored: Any) -> Any:
     """Return an expression for ``<kid>.``, which is empty if the text is not encrypted."""
     rest = Substr(stored, _bar(stored) + (len(crypto.PREFIX) + 1), KID_LENGTH + 1)
     kid = Substr(rest, 1, StrIndex(rest, Value(".")))
-    return Case(When(_token_starts_with(stored, crypto.PREFIX), then=kid), default=Value(""))
+    return Case(
+        When(_token_starts_with(stored, crypto.PREFIX), then=kid),
+        When(_token_starts_with(stored, crypto.SUBJECT_PREFIX), then=Value(_OF_A_PERSON)),
+        default=Value(""),
+    )
 
 
 def _index_kid_and_colon(stored: Any) -> Any:

@@ -139,12 +139,15 @@ def tables_of(source: Locatable, alias: str) -> set[tuple[str, ...]]:
     return {locations.table_identity(model, alias) for model in models or [None]}
 
 
-def locations_of(model: type[Model]) -> list[Location]:
-    """Return the location of each table of this model, for every tenant."""
+def locations_of(model: type[Model], among: Collection[str] | None = None) -> list[Location]:
+    """Return the location of each table of this model, for every tenant.
+
+    If ``among`` is given, only the databases with these aliases are inspected.
+    """
     found: dict[tuple[str, ...], Location] = {}
     for tenant in locations.every_tenant():
         with locations.in_tenant(tenant):
-            for alias in locations.databases_with(model):
+            for alias in locations.databases_with(model, among):
                 found.setdefault(locations.table_identity(model, alias), Location(alias, tenant))
     return list(found.values())
 

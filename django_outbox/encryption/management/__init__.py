@@ -7,11 +7,14 @@ app must work without the outbox.
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
 
 from django.core.management.base import CommandError
 from django.db import InterfaceError, InternalError, OperationalError, ProgrammingError
+
+from django_outbox.encryption.tenancy import detected
 
 
 def add_ignore_argument(parser: ArgumentParser) -> None:
@@ -40,3 +43,42 @@ def database_errors_in_words() -> Iterator[None]:
         raise CommandError(
             f"The database is unreachable, is read-only, or has not been migrated: {reason}"
         ) from error
+
+
+def add_tenant_arguments(parser: ArgumentParser) -> None:
+    """Add ``--tenant`` and ``--no-tenant``, which say whose person is meant."""
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--tenant", metavar="NAME", help="the tenant that the person belongs to")
+    group.add_argument(
+        "--no-tenant",
+        action="store_true",
+        help="in a project with tenants: the person belongs to none of them",
+    )
+
+
+def chosen_tenant(options: Mapping[str, Any]) -> AbstractContextManager[object]:
+    """Return a context manager that activates the tenant that the options name.
+
+    In a project with tenants, raise ``CommandError`` if none is named or active. Otherwise a
+    forgotten option would address a person who does not exist.
+    """
+    hook, name = detected(), options["tenant"]
+    if hook is None:
+        if name is not None:
+            raise CommandError("--tenant was given, but OUTBOX_TENANTS is not set.")
+        return nullcontext()
+    if name is not None or options["no_tenant"]:
+        return hook.activate(name)
+    if hook.current() is None:
+        raise CommandError("This project has tenants. Pass --tenant NAME, or --no-tenant.")
+    return nullcontext()
+
+
+def confirm(consequence: str) -> None:
+    """Ask the operator to type "yes", and raise ``CommandError`` for any other answer."""
+    try:
+        answer = input(f"{consequence}\nType 'yes' to continue: ")
+    except EOFError:
+        answer = ""
+    if answer.strip() != "yes":
+        raise CommandError("Nothing was changed. To run without this question, pass --noinput.")

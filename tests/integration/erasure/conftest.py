@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from io import StringIO
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox import Message, enqueue
@@ -151,3 +153,10 @@ def received(row):
         headers=row.headers,
         source="/",
     )
+
+
+def run(*words):
+    """Run a command, and return what it printed."""
+    printed = StringIO()
+    call_command(*words, stdout=printed, stderr=printed)
+    return printed.getvalue()

@@ -21,9 +21,20 @@ from django_outbox.encryption.key_report import key_report
 from django_outbox.encryption.keyrings import KEY_BYTES, Key, KeyState, entry_of
 from django_outbox.encryption.kms import KeyService, WrappedKeys
 from django_outbox.encryption.kms.wrapped_keys import wrapped_entry
-from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
+from django_outbox.encryption.management import (
+    add_ignore_argument,
+    confirm,
+    database_errors_in_words,
+)
 from django_outbox.encryption.models import ExportedKey
+from django_outbox.encryption.subjects import topic_subjects
 from django_outbox.encryption.tenancy import UnknownTenant
+
+_COST_OF_DESTROYING = (
+    "After this key is destroyed, backups that were taken while it was in use cannot be decrypted"
+    " for ANY person, unless you load a newer dump of django_outbox_encryption.SubjectKey over"
+    " them. Take such a dump now, and keep it."
+)
 
 
 class Command(BaseCommand):
@@ -94,6 +105,13 @@ class Command(BaseCommand):
         # This must not be named "kid", because call_command() would confuse it with --kid.
         destroy.add_argument("given_up", metavar="KID")
         destroy.add_argument("--ring", choices=conf.RINGS, default=conf.DEFAULT)
+        destroy.add_argument(
+            "--noinput",
+            "--no-input",
+            action="store_false",
+            dest="interactive",
+            help="do not ask before destroying a key of the keyring subjects",
+        )
         add_ignore_argument(destroy)
 
     @database_errors_in_words()
@@ -116,6 +134,8 @@ class Command(BaseCommand):
                 case "export":
                     self.export(options["topic"], options["kid"], options["recipient"])
                 case "destroy":
+                    if options["ring"] == conf.SUBJECTS and options["interactive"]:
+                        confirm(self.style.WARNING(_COST_OF_DESTROYING))
                     self.destroy(options["ring"], options["given_up"], options["ignore"])
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
@@ -158,6 +178,13 @@ class Command(BaseCommand):
 
     def export(self, topic: str, kid: str | None, recipient: str) -> None:
         """Print the topic's key, and record the recipient if one is given."""
+        versions = {v: each for (name, v), each in topic_subjects.items() if name == topic}
+        if versions and versions[max(versions)].has_own_key:
+            raise CommandError(
+                f"The personal fields of {topic!r} are encrypted with the keys of persons, which"
+                " cannot be exported, so the topic's key would decrypt nothing. If another service"
+                ' must read them, declare the event type with encrypt_with="topic".'
+            )
         jwk = jwe.exported_jwk(conf.keyring(), topic, kid)
         if recipient:
             ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])

@@ -1,0 +1,310 @@
+"""Erase a person, apply the journal of erasures after a restore, and export a person's data.
+
+An erasure empties the person's key and cleans every *place* in one transaction. Emptying the key
+makes all copies of their values unreadable. Cleaning removes what does not depend on that key,
+such as blind index tags. After the commit, the erasure is written to the journal.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from base64 import b64encode
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+from django.core.serializers.json import DjangoJSONEncoder
+from django.db import transaction
+from django.dispatch import Signal
+from django.utils import timezone
+
+from django_outbox.encryption import conf, journal, subject_keys
+from django_outbox.encryption.exceptions import InvalidSubject, JournalError
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.subject_columns import Columns, subject_fields
+from django_outbox.encryption.subject_keys import key_rows
+from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
+
+logger = logging.getLogger("django_outbox.encryption")
+
+#: Sent inside the transaction of an erasure, so an exception in a receiver rolls the erasure back.
+#: Arguments: ``subject`` (Subject), ``key_id`` (the id of the erased key), ``using`` (alias).
+subject_erased = Signal()
+
+
+@dataclass(frozen=True, slots=True)
+class Person:
+    """What a place needs to find one person's data. The person's tenant is active."""
+
+    subject: Subject
+    tenant: str
+    #: The alias of the database that holds the person's keys.
+    using: str
+    key_ids: frozenset[str]
+    #: Whether data that has the subject's id, but uses none of these keys, is this person's too.
+    #: It is not if the keys are from before ``begin_anew()``.
+    is_current: bool = True
+    #: Whether the keys are already known to be erased, so that refusing would protect nothing.
+    is_erased: bool = False
+
+
+@dataclass(slots=True)
+class Erasure:
+    """The result of ``erase()``. It contains no personal values."""
+
+    subject: Subject
+    dry_run: bool = False
+    #: Whether the person had a key. False if they were unknown, or had already been erased.
+    had_key: bool = False
+    #: The number of values or messages that were erased in each column or other place.
+    erased: dict[str, int] = field(default_factory=dict)
+    #: The places that may still hold data of the person, each with an explanation.
+    not_reached: dict[str, str] = field(default_factory=dict)
+    #: Whether the erasure is in the journal. This becomes true only after the commit.
+    is_journalled: bool = False
+
+
+class Place(Protocol):
+    """Something that holds data of persons, such as the columns of models or the outbox."""
+
+    def erase(self, person: Person, report: Erasure) -> None:
+        """Remove the person's data in the open transaction, and add what was found to the report.
+
+        Change nothing if ``report.dry_run`` is true. The method may be called again later.
+        """
+        ...
+
+    def export(self, person: Person) -> Mapping[str, list[Any]]:
+        """Return the person's records in plaintext, by the name of their table."""
+        ...
+
+
+_places: dict[str, Place] = {"columns": Columns()}
+_NOT_UNDER_THE_KEY = {
+    "other columns": "Columns that are not encrypted, and encrypted fields that name no subject,"
+    " keep their values. The person's id stays too.",
+    "older values": "Backups and other copies of values from before the subject was declared stay"
+    ' readable with the keyring "default".',
+}
+_unreached = {
+    "copies in plaintext": "Logs, caches, search indexes, files, and audit tables such as those of"
+    " django-reversion and of the admin keep what was written to them.",
+}
+
+
+def register_place(name: str, place: Place) -> None:
+    """Make ``erase()`` and ``export_subject()`` visit another place. Call this from ``ready()``.
+
+    :param name: A name that no other place has.
+    :param place: An object with the methods of ``Place``.
+    """
+    _places[name] = place
+
+
+def register_unreached(name: str, explanation: str) -> None:
+    """Make every erasure report a place that it does not reach. Call this from ``ready()``.
+
+    :param name: The name of the place, such as ``"search index"``.
+    :param explanation: What the place may hold, and how to remove it.
+    """
+    _unreached[name] = explanation
+
+
+def declared_kinds() -> set[str]:
+    """Return the kinds of subjects that the project's fields and event types name."""
+    of_fields = {each.subject[0] for each in subject_fields()}
+    return of_fields | {each.kind for each in topic_subjects.values()}
+
+
+def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
+    """Make every value that is encrypted with a person's key unreadable. This cannot be undone.
+
+    The erasure joins the open transaction, or else commits by itself. It can be repeated. Erasing
+    an unknown person prevents data from being stored for them later. In a project with tenants,
+    the person is one of the active tenant.
+
+    :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
+    :param dry_run: If true, only report what would be erased.
+    :returns: What was erased, and which places were not reached.
+    :raises InvalidSubject: If no field or event type names this kind of subject.
+    :raises ErasureRefused: If a row of another person is encrypted with this person's key.
+    :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
+    """
+    subject, using = Subject.of(subject), subject_keys.keys_alias()
+    subject_keys.refuse_database(using)
+    journal.storage()
+    report = Erasure(subject, dry_run)
+    with transaction.atomic(using=using):
+        rows = _rows_of(subject, using, lock=not dry_run)
+        is_new = not rows and not dry_run
+        if is_new:
+            row = subject_keys.new_row(subject)
+            row.erased_at = timezone.now()
+            subject_keys.insert_or_read([row], using)
+            rows = _rows_of(subject, using, lock=True)
+        living = [row for row in rows if row.wrapped]
+        report.had_key = bool(living)
+        _clean(_person(subject, rows, using), report)
+        if not dry_run:
+            for row in rows if is_new else living:
+                _destroy(row, using)
+            transaction.on_commit(partial(_record, rows, report), using=using)
+    report.not_reached |= _backups(rows) | _NOT_UNDER_THE_KEY | _unreached
+    return report
+
+
+def begin_anew(subject: SubjectLike) -> bool:
+    """Give an erased person a new key, so that data can be stored for them again.
+
+    Their old values stay erased.
+
+    :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
+    :returns: True if the person was erased, and False if there was nothing to do.
+    """
+    subject, using = Subject.of(subject), subject_keys.keys_alias()
+    subject_keys.refuse_database(using)
+    last = subject_keys.current_rows([subject], using).get(subject)
+    if last is None or last.wrapped:
+        return False
+    row = subject_keys.new_row(subject, last.generation + 1)
+    subject_keys.insert_or_read([subject_keys.with_new_key(row, using)], using)
+    return True
+
+
+def _rows_of(subject: Subject, using: str, *, lock: bool = False) -> list[SubjectKey]:
+    rows = key_rows(using).filter(digest=subject.digest(subject_keys.active_tenant()))
+    found = list((rows.select_for_update() if lock else rows).order_by("generation"))
+    if not found and subject.kind not in (kinds := declared_kinds()):
+        raise InvalidSubject(
+            f"No field or event type names a subject of the kind {subject.kind!r}. The kinds are:"
+            f" {', '.join(sorted(kinds)) or 'none'}."
+        )
+    return found
+
+
+def _person(subject: Subject, rows: list[SubjectKey], using: str) -> Person:
+    key_ids, is_erased = frozenset(row.id for row in rows), not any(row.wrapped for row in rows)
+    return Person(subject, subject_keys.active_tenant(), using, key_ids, is_erased=is_erased)
+
+
+def _clean(person: Person, report: Erasure) -> None:
+    for place in _places.values():
+        place.erase(person, report)
+
+
+def _destroy(row: SubjectKey, using: str, *, announce: bool = True) -> None:
+    row.wrapped, row.erased_at = "", row.erased_at or timezone.now()
+    row.save(using=using, update_fields=["wrapped", "wrapped_by", "erased_at"])
+    subject_keys.forget_last_key()
+    if announce:
+        subject_erased.send(SubjectKey, subject=Subject.of(row.subject), key_id=row.id, using=using)
+
+
+def _record(rows: list[SubjectKey], report: Erasure) -> None:
+    try:
+        for row in rows:
+            journal.record(row)
+    except JournalError as error:
+        # The erasure is committed, so raising would tell the caller the opposite of what happened.
+        logger.error(
+            "%s Run outbox_erase --again before you restore a backup.",
+            error,
+            extra={"event": "erasure_not_journalled"},
+        )
+    else:
+        report.is_journalled = True
+
+
+def _backups(rows: list[SubjectKey]) -> dict[str, str]:
+    kids = sorted({kid for row in rows for kid in row.wrapped_by.split()})
+    until = f" until these keys of the keyring {conf.SUBJECTS!r} are destroyed: {', '.join(kids)}"
+    tags = "Blind index tags in backups stay usable until their index key is destroyed."
+    return {"backups": f"Backups can be decrypted{until}. {tags}" if kids else tags}
+
+
+# After a restore.
+
+
+def erase_again(*, dry_run: bool = False) -> Iterator[Erasure]:
+    """Repeat each erasure that is in the journal but not in the database, and yield its result."""
+    living, unknown = journal.unapplied()
+    for entry in (*living, *unknown):
+        with journal.in_tenant_if_known(entry.tenant):
+            report = _apply(entry.read(), dry_run)
+        yield report
+
+
+def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
+    using, subject = subject_keys.keys_alias(), Subject.of(recorded.subject)
+    report = Erasure(subject, dry_run, is_journalled=True)
+    with transaction.atomic(using=using):
+        rows = list(key_rows(using).filter(digest=recorded.digest).select_for_update())
+        row = next((each for each in rows if each.id == recorded.id), recorded)
+        others = [each.generation for each in rows if each is not row]
+        if row is recorded and recorded.generation in others:
+            # The person was stored again after the restore. Only the recorded key is erased.
+            row.digest = row.id
+        is_current = all(each < row.generation for each in others)
+        report.had_key = bool(row.wrapped)
+        key_ids = frozenset([row.id])
+        _clean(Person(subject, row.tenant, using, key_ids, is_current, is_erased=True), report)
+        if not dry_run:
+            if row is recorded:
+                row.save(using=using, force_insert=True)
+            row.erased_at = recorded.erased_at
+            row.wrapped_by = " ".join(sorted({*f"{row.wrapped_by} {recorded.wrapped_by}".split()}))
+            _destroy(row, using, announce=is_current)
+    return report
+
+
+def keep_erased(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> None:
+    """Keep an old fixture from restoring an erased key. This is a ``pre_save`` receiver."""
+    if raw and instance.wrapped:
+        for row in key_rows(using).filter(pk=instance.pk, wrapped=""):
+            instance.wrapped, instance.erased_at = "", row.erased_at
+            instance.wrapped_by = row.wrapped_by
+
+
+# Export.
+
+
+class _Encoder(DjangoJSONEncoder):
+    def default(self, o: Any) -> Any:
+        __traceback_hide__ = True
+        if isinstance(o, bytes | memoryview):
+            return b64encode(o).decode()
+        try:
+            return super().default(o)
+        except TypeError:
+            return str(o)  # The value of a custom field, such as a phone number.
+
+
+def export_subject(subject: SubjectLike) -> dict[str, Any]:
+    """Return a person's rows and stored messages in plaintext, ready to be written as JSON.
+
+    :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
+    :returns: A dict with the keys ``subject``, ``tenant``, ``exported_at``, ``erased``, ``data``
+        (lists of records by the name of their model) and ``not_searched``.
+    :raises InvalidSubject: If no field or event type names this kind of subject.
+    :raises EncryptionError: If a value cannot be decrypted.
+    """
+    __traceback_hide__ = True
+    subject, using = Subject.of(subject), subject_keys.keys_alias()
+    subject_keys.refuse_database(using)
+    rows = _rows_of(subject, using)
+    person = _person(subject, rows, using)
+    data: dict[str, list[Any]] = {}
+    for place in _places.values():
+        data |= {name: records for name, records in place.export(person).items() if records}
+    document = {
+        "subject": str(subject),
+        "tenant": person.tenant or None,
+        "exported_at": timezone.now(),
+        "erased": bool(rows) and not rows[-1].wrapped,
+        "data": data,
+        "not_searched": ["models without a field that names this subject", *_unreached],
+    }
+    exported: dict[str, Any] = json.loads(json.dumps(document, cls=_Encoder))
+    return exported

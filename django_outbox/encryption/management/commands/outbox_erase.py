@@ -1,0 +1,108 @@
+"""The ``outbox_erase`` command, which erases a person or repeats erasures after a restore."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError
+
+from django_outbox.encryption import journal
+from django_outbox.encryption.erasure import Erasure, erase, erase_again
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.management import (
+    add_tenant_arguments,
+    chosen_tenant,
+    confirm,
+    database_errors_in_words,
+)
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.survey import locations_of
+from django_outbox.encryption.tenancy import UnknownTenant
+
+
+class Command(BaseCommand):
+    """Erase a person. System checks are skipped, because one fails until ``--again`` has run."""
+
+    help = (
+        "Make every value that is encrypted with a person's key unreadable, and list the places"
+        " that were not reached. This cannot be undone."
+    )
+    requires_system_checks: list[str] = []
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Add the subject, ``--again`` and the options that both share."""
+        parser.add_argument(
+            "subject", nargs="?", metavar="KIND:ID", help="the person, such as customer:7"
+        )
+        parser.add_argument(
+            "--again",
+            action="store_true",
+            help="repeat the erasures in the journal that a restore has undone, for all tenants,"
+            " and add missing erasures to the journal",
+        )
+        parser.add_argument(
+            "--dry-run", action="store_true", help="show what would be erased, but change nothing"
+        )
+        parser.add_argument(
+            "--noinput",
+            "--no-input",
+            action="store_false",
+            dest="interactive",
+            help="do not ask for confirmation",
+        )
+        add_tenant_arguments(parser)
+
+    @database_errors_in_words()
+    def handle(self, *args: Any, subject: str | None, again: bool, **options: Any) -> None:
+        """Erase the person, or apply the journal."""
+        if again == (subject is not None):
+            raise CommandError("Pass either a person, such as customer:7, or --again.")
+        try:
+            if subject is None:
+                self.again(dry_run=options["dry_run"])
+                return
+            person = Subject.of(subject)
+            with chosen_tenant(options):
+                if options["interactive"] and not options["dry_run"]:
+                    confirm(f"This erases {person} permanently.")
+                report = erase(person, dry_run=options["dry_run"])
+        except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
+            raise CommandError(str(error)) from None
+        self.show(report)
+        self.stdout.write("Not reached:")
+        for place, explanation in report.not_reached.items():
+            self.stdout.write(f"  {place}: {explanation}")
+        if not (report.dry_run or report.is_journalled):
+            raise CommandError(
+                "The person is erased, but the journal could not be written, so a restore would"
+                " undo the erasure. Fix the journal's storage, and run outbox_erase --again."
+            )
+
+    def show(self, report: Erasure) -> None:
+        """Print what was erased."""
+        verb = "would be erased" if report.dry_run else "is erased"
+        note = "" if report.had_key else " The person had no key: unknown, or erased before."
+        self.stdout.write(f"{report.subject} {verb}.{note}")
+        for place, count in report.erased.items():
+            self.stdout.write(f"  {place}: {count:,}")
+
+    def again(self, *, dry_run: bool) -> None:
+        """Make the database and the journal agree."""
+        repeated = added = 0
+        for report in erase_again(dry_run=dry_run):
+            self.show(report)
+            repeated += 1
+        recorded = journal.key_ids()
+        for location in locations_of(SubjectKey):
+            with location.entered():
+                missing = journal.unrecorded(location.alias, recorded)
+            added += len(missing)
+            for row in () if dry_run else missing:
+                journal.record(row)
+        verb = "would be" if dry_run else "were"
+        self.stdout.write(
+            f"{repeated:,} erasures {verb} repeated, and {added:,} {verb} added to the journal."
+        )

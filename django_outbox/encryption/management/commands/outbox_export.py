@@ -1,0 +1,41 @@
+"""The ``outbox_export`` command, which prints one person's data as JSON."""
+
+from __future__ import annotations
+
+import json
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError
+
+from django_outbox.encryption.erasure import export_subject
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.management import (
+    add_tenant_arguments,
+    chosen_tenant,
+    database_errors_in_words,
+)
+from django_outbox.encryption.tenancy import UnknownTenant
+
+
+class Command(BaseCommand):
+    """Print a person's rows and stored messages."""
+
+    help = "Print a person's rows and stored messages as JSON. The output is in plaintext."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Add the subject and the tenant."""
+        parser.add_argument("subject", metavar="KIND:ID", help="the person, such as customer:7")
+        add_tenant_arguments(parser)
+
+    @database_errors_in_words()
+    def handle(self, *args: Any, subject: str, **options: Any) -> None:
+        """Print the export, or nothing if one of its values cannot be decrypted."""
+        __traceback_hide__ = True
+        try:
+            with chosen_tenant(options):
+                exported = export_subject(subject)
+        except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
+            raise CommandError(str(error)) from None
+        self.stdout.write(json.dumps(exported, indent=2))

@@ -1,0 +1,121 @@
+"""System checks for fields that name a subject, and for the journal of erasures."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from django.core import checks
+from django.core.checks import CheckMessage
+from django.core.exceptions import FieldDoesNotExist
+from django.db import Error, router
+from django.db.models import NOT_PROVIDED, AutoField, EmailField, GenericIPAddressField
+
+from django_outbox.encryption import conf, journal, subject_keys
+from django_outbox.encryption.erasure import declared_kinds
+from django_outbox.encryption.exceptions import JournalError
+from django_outbox.encryption.locations import database_identity
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.queries import label_of
+from django_outbox.encryption.subject_columns import subject_fields
+from django_outbox.encryption.subject_fields import subject_column
+from django_outbox.encryption.survey import locations_of
+
+_AGAIN = "Run: manage.py outbox_erase --again"
+
+
+def register() -> None:
+    """Register the checks. Called once, when the app is ready."""
+    checks.register(check_subjects, checks.Tags.models)
+    checks.register(check_journal, checks.Tags.database)
+
+
+def _message(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:
+    kind = checks.Warning if number.startswith("W") else checks.Error
+    return kind(text, hint=hint, obj=about, id=f"django_outbox_encryption.{number}")
+
+
+def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check each field's ``subject`` argument, and the settings that subjects need."""
+    found = [message for field in subject_fields() for message in _check_field(field)]
+    if conf.settings_problems() or not declared_kinds():
+        return found
+    if not subject_keys.is_configured():
+        text = 'OUTBOX_ENCRYPTION["KEYRINGS"]["subjects"] is not set, but a subject is declared.'
+        hint = "Generate a key with: manage.py outbox_keys generate --ring subjects"
+        found.append(_message("W084", text, hint))
+    if conf.encryption_settings().erasure_journal is None:
+        text = 'OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] is not set, so nobody can be erased.'
+        hint = "Set it to an alias in STORAGES whose files are not restored with the database."
+        found.append(_message("W085", text, hint))
+    return found
+
+
+def _check_field(field: Any) -> Iterator[CheckMessage]:
+    label, name = label_of(field), field.subject[1]
+    try:
+        column = subject_column(field)
+    except FieldDoesNotExist:
+        column = None
+    if column not in field.model._meta.concrete_fields:
+        text = f"{label}: subject names {name!r}, which is not a column of this model."
+        hint = "Name the field that holds the person's id. A history table must copy that field."
+        yield _message("E080", text, hint, field)
+        return
+    target = column
+    while target.is_relation and not isinstance(target.remote_field.model, str):
+        target = target.target_field
+    if hasattr(target, "is_encrypted") or isinstance(target, EmailField | GenericIPAddressField):
+        text = f"{label}: subject names {name!r}, which is personal data and would never be erased."
+        yield _message("E081", text, "Use an id that says nothing, such as a UUID.", field)
+    is_numbered = isinstance(column, AutoField) and column.model is field.model
+    is_computed = column.db_default is not NOT_PROVIDED and not column.has_default()
+    if is_numbered or is_computed or column.generated:
+        text = f"{label}: subject names {name!r}, which is not known before the row is inserted."
+        hint = "Add a UUIDField with default=uuid.uuid4, and name that field."
+        yield _message("E082", text, hint, field)
+    if problem := subject_keys.database_problem(router.db_for_write(field.model)):
+        hint = "A person's key must be created in the same SQL transaction as the value."
+        yield _message("E083", f"{label} names a subject, but {problem}", hint, field)
+
+
+def check_journal(
+    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[CheckMessage]:
+    """Compare the journal with the database. Runs with ``check --database`` and ``migrate``."""
+    if not databases or conf.settings_problems() or not conf.encryption_settings().erasure_journal:
+        return []
+    if database_identity(subject_keys.keys_alias()) not in map(database_identity, databases):
+        return []
+    try:
+        living, unknown = journal.unapplied()
+        unrecorded = _count_unrecorded(databases)
+    except JournalError as error:
+        return [_message("E087", str(error), "Without the journal, a restore may go unnoticed.")]
+    except Error:
+        return []  # The database is down or not migrated, which other checks report.
+    found = []
+    if living:
+        text = (
+            f"{len(living):,} erased persons can be decrypted again, probably because a backup was"
+            " restored."
+        )
+        found.append(_message("E086", text, _AGAIN))
+    if unknown:
+        text = (
+            f"The journal has {len(unknown):,} erasures that the database does not know, so data"
+            " could be stored for these persons again."
+        )
+        found.append(_message("W088", text, _AGAIN))
+    if unrecorded:
+        text = f"{unrecorded:,} erasures are not in the journal, so a restore would undo them."
+        found.append(_message("W089", text, f"Check the journal's storage. {_AGAIN}"))
+    return found
+
+
+def _count_unrecorded(databases: Sequence[str]) -> int:
+    recorded, count = journal.key_ids(), 0
+    for location in locations_of(SubjectKey, among=databases):
+        with location.entered():
+            count += len(journal.unrecorded(location.alias, recorded))
+    return count

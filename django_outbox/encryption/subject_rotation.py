@@ -1,0 +1,297 @@
+"""What ``outbox_reencrypt`` and ``outbox_keys`` do for persons' keys and the values under them.
+
+Rotating the keyring ``subjects`` rewrites one short row for each person and no value. A value is
+rewritten only if it is not encrypted with the key of the person whom its row names.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from django.core.exceptions import ValidationError
+from django.db.models import Count, F, Model
+
+from django_outbox.encryption import conf, crypto, fingerprints, journal, subject_keys
+from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.fields import column_text
+from django_outbox.encryption.keyrings import Keyring, KeyState
+from django_outbox.encryption.locations import databases_with, in_tenant
+from django_outbox.encryption.masking import VerifiedValue
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.rotation import (
+    Census,
+    FieldSource,
+    Source,
+    Step,
+    Task,
+    UnchangedRow,
+    kid_and_dot,
+    next_batch,
+)
+from django_outbox.encryption.subject_columns import (
+    may_be_of_other_tenant,
+    named_subject,
+    subject_fields,
+)
+from django_outbox.encryption.subject_fields import subject_column
+from django_outbox.encryption.subject_keys import in_chunks, key_rows
+from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.survey import locations_of
+
+
+def sources() -> Iterator[Source]:
+    """Yield a source for each field that names a subject, and one for the persons' keys."""
+    yield from map(SubjectFieldSource, subject_fields())
+    if not conf.settings_problems() and subject_keys.is_configured():
+        yield SubjectKeySource()
+
+
+class _Outdated(NamedTuple):
+    """A stored value that must be rewritten."""
+
+    pk: Any
+    raw: str
+    #: The person's key that the value uses now, if it uses one.
+    key: SubjectKey | None
+    #: The tenant and the person whose key it should use, or None if it keeps its kind of key.
+    target: tuple[str, Subject] | None
+
+
+class SubjectFieldSource(FieldSource):
+    """The ``Source`` for the values of a field that names a subject."""
+
+    def remaining(self, task: Task) -> int:
+        """Count the values that do not use their person's key, or keep an erased person's tag."""
+        left, after = 0, None
+        while batch := self._next(task.using, after, 2000):
+            left += sum(1 for _ in self._outdated(batch, task))
+            after = batch[-1][0]
+        return left
+
+    def step(self, task: Task, after: Any) -> Step:
+        """Rewrite the outdated values of the next batch."""
+        __traceback_hide__ = True
+        batch = self._next(task.using, after, task.limit)
+        outdated = list(self._outdated(batch, task))
+        secrets = {} if task.dry_run else _target_secrets(outdated, task.using)
+        changes, failures = list[Change](), list[UnchangedRow]()
+        for each in outdated:
+            try:
+                new = VerifiedValue(self._rewritten(each, secrets, task), self.field.seal_context)
+                changes.append(Change(each.pk, (new,), old=each.raw))
+            except EncryptionError as error:
+                failures.append(UnchangedRow(each.pk, str(error)))
+            except (ValidationError, ValueError, TypeError):
+                reason = "the plaintext is not valid for the field's type."
+                failures.append(UnchangedRow(each.pk, reason))
+        raced, refused = (0, []) if task.dry_run else self._write(changes, task.using)
+        end = batch[-1][0] if len(batch) == task.limit else None
+        return Step(end, len(changes) - raced - len(refused), raced, (*failures, *refused))
+
+    def _next(self, using: str, after: Any, limit: int) -> list[Any]:
+        columns = ("pk", self._stored, subject_column(self.field).attname)
+        batch = next_batch(self._rows(using).values_list(*columns), after, limit)
+        return [(pk, column_text(raw), identifier) for pk, raw, identifier in batch]
+
+    def _outdated(self, batch: list[Any], task: Task) -> Iterator[_Outdated]:
+        __traceback_hide__ = True
+        keys: dict[str | None, SubjectKey] = {}
+        for part in in_chunks({crypto.subject_key_id(raw) for _, raw, _ in batch} - {None}):
+            keys.update(key_rows(task.using).in_bulk(part))
+        is_shared, tenant = may_be_of_other_tenant(self.field.model), subject_keys.active_tenant()
+        for pk, raw, identifier in batch:
+            subject, key = (
+                named_subject(self.field, identifier),
+                keys.get(crypto.subject_key_id(raw)),
+            )
+            if key is None and subject is not None and not is_shared:
+                yield _Outdated(pk, raw, None, (tenant, subject))
+            elif key is None:
+                # Nothing says whose value this is, so it stays under the keyring.
+                if not self._is_current_under_ring(raw, task):
+                    yield _Outdated(pk, raw, None, None)
+            elif key.wrapped and subject is not None and str(subject) != key.subject:
+                yield _Outdated(pk, raw, key, (key.tenant, subject))
+            elif not key.wrapped or (task.index and self._has_old_tag(raw, key, task.using)):
+                yield _Outdated(pk, raw, key, None)
+
+    def _is_current_under_ring(self, raw: str, task: Task) -> bool:
+        if not crypto.is_well_formed(raw) or not self._is_current_when_opened(raw, task):
+            return False
+        token = crypto.parse(raw)
+        if task.index and token.tag and not token.tag.startswith(self._tag_prefix()):
+            return False
+        return token.kid == conf.keyring().primary.kid
+
+    def _tag_prefix(self) -> str:
+        return f"{conf.keyring(conf.INDEX).primary.kid}:" if self.field.blind_index else "|"
+
+    def _has_old_tag(self, raw: str, key: SubjectKey, using: str) -> bool:
+        __traceback_hide__ = True
+        try:
+            tag = crypto.parse(raw).tag
+            if self.field.blind_index is None:
+                return tag is not None
+            text = self.field.decrypt(raw, conf.keyring(), using, key.wrapped).decode()
+        except EncryptionError:
+            return True  # Rewriting the value reports the error.
+        current = self.field.blind_index.tags(text, using)[0]
+        return tag != current
+
+    def _rewritten(self, value: _Outdated, secrets: dict[Any, Any], task: Task) -> str:
+        __traceback_hide__ = True
+        field, raw, key = self.field, value.raw, value.key
+        if key is None and value.target is None:
+            return self._reencrypted(raw, task)
+        if key is not None and not key.wrapped:
+            return crypto.ERASED
+        wrapped = None if key is None else key.wrapped
+        plaintext = self._plaintext(raw, task.using, wrapped)
+        if task.dry_run:
+            return raw
+        if key is not None and value.target is None:
+            secret = subject_keys.unwrap(key.id, key.wrapped)
+        elif (secret := secrets[value.target]) is None:
+            return crypto.ERASED
+        tag = field.tag_for(plaintext, task.using)
+        stored = crypto.seal_for_subject(plaintext, secret, field.seal_context, tag)
+        crypto.open_for_subject(stored, secret, field.seal_context)  # Verify before writing.
+        return stored
+
+
+def _target_secrets(outdated: list[_Outdated], using: str) -> dict[Any, Any]:
+    __traceback_hide__ = True
+    by_tenant: dict[str, set[Subject]] = defaultdict(set)
+    for each in outdated:
+        if each.target is not None:
+            by_tenant[each.target[0]].add(each.target[1])
+    secrets: dict[Any, Any] = {}
+    for tenant, subjects in by_tenant.items():
+        with in_tenant(tenant or None):
+            for subject, secret in subject_keys.secrets_for_writing(subjects, using).items():
+                secrets[tenant, subject] = secret
+    return secrets
+
+
+class SubjectKeySource:
+    """The ``Source`` for the persons' keys, which the keyring ``subjects`` wraps."""
+
+    name = "django_outbox_encryption.subjectkey.wrapped"
+    columns: Sequence[tuple[type[Model], str]] = ((SubjectKey, "wrapped"),)
+    marker: str = crypto.PREFIX
+
+    def databases(self) -> Iterable[str]:
+        """Return the aliases of the databases that have a table of persons' keys."""
+        return databases_with(SubjectKey)
+
+    def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
+        """Yield nothing, because decrypting a sample of the values also tests these keys."""
+        return iter(())
+
+    def census(self, using: str) -> Census:
+        """Count the keys of persons who are not erased, by the key that wraps them."""
+        groups = key_rows(using).exclude(wrapped="").annotate(kid=kid_and_dot(F("wrapped")))
+        counts: Counter[str] = Counter()
+        for kid, count in groups.order_by().values_list("kid").annotate(n=Count("pk")):
+            counts[kid.removesuffix(".")] += count
+        keyless = counts.pop("", 0)
+        return Census(keyless=keyless, wrapping_kids=dict(counts))
+
+    def remaining(self, task: Task) -> int:
+        """Count the keys that the primary key does not wrap yet."""
+        counted = self.census(task.using)
+        return counted.total - counted.wrapping_kids.get(conf.keyring(conf.SUBJECTS).primary.kid, 0)
+
+    def step(self, task: Task, after: Any) -> Step:
+        """Wrap the next batch of keys again. The first step also completes the journal."""
+        __traceback_hide__ = True
+        ring = conf.keyring(conf.SUBJECTS)
+        if after is None and not task.dry_run and _has_journal():
+            for row in journal.unrecorded(task.using, self._journalled):
+                journal.record(row)
+        batch = next_batch(key_rows(task.using).exclude(wrapped=""), after, task.limit)
+        current = f"{crypto.BAR}{crypto.header(ring.primary.kid)}"
+        changes, failures = list[Change](), list[UnchangedRow]()
+        for row in (each for each in batch if current not in each.wrapped):
+            if row.id in self._journalled:
+                # Wrapping it again would let it outlive the key that its erasure waits for.
+                failures.append(UnchangedRow(row.id, "was erased. Run outbox_erase --again."))
+                continue
+            try:
+                changes.append(_rewrapped(row, ring, task))
+            except EncryptionError as error:
+                failures.append(UnchangedRow(row.id, str(error)))
+        changed = len(changes)
+        if not task.dry_run:
+            fields = [SubjectKey._meta.get_field(name) for name in ("wrapped", "wrapped_by")]
+            # A row is written only if it is unchanged, so a key that was just erased stays erased.
+            parts = in_statements(changes, lambda change: 2 * len(change.old or ""))
+            changed = sum(update_rows(fields, part, task.using) for part in parts)
+        end = batch[-1].pk if len(batch) == task.limit else None
+        return Step(end, changed, len(changes) - changed, tuple(failures))
+
+    @cached_property
+    def _journalled(self) -> set[str]:
+        return journal.key_ids() if _has_journal() else set()
+
+
+def _has_journal() -> bool:
+    return conf.encryption_settings().erasure_journal is not None
+
+
+def _rewrapped(row: SubjectKey, ring: Keyring, task: Task) -> Change:
+    __traceback_hide__ = True
+    secret = subject_keys.unwrap(row.id, row.wrapped).secret
+    if not row.wrapped.startswith(f"{row.id}:{row.digest}"):
+        raise EncryptionError("the key belongs to another person than its row names.")
+    key = ring.primary if task.dry_run else fingerprints.verify_for_writing(ring, task.using)
+    kept = [kid for kid in row.wrapped_by.split() if not _is_destroyed(ring, kid)]
+    wrapped_by = " ".join(dict.fromkeys([*kept, key.kid]))
+    return Change(row.id, (subject_keys.wrap(secret, row, key), wrapped_by), old=row.wrapped)
+
+
+def _is_destroyed(ring: Keyring, kid: str) -> bool:
+    return kid in ring.keys and ring.keys[kid].state is KeyState.DESTROYED
+
+
+@dataclass(frozen=True, slots=True)
+class PendingErasure:
+    """An erasure that is not final, because a backup of the person's key can still be decrypted."""
+
+    subject: str
+    tenant: str
+    erased_at: datetime | None
+    #: The ids of the keys in the keyring ``subjects`` that must be destroyed first.
+    waits_for: list[str]
+
+    def __str__(self) -> str:
+        tenant = f" of the tenant {self.tenant}" if self.tenant else ""
+        day = f" on {self.erased_at:%Y-%m-%d}" if self.erased_at else ""
+        return (
+            f"{self.subject}{tenant}, erased{day}, is not final in backups until these keys are"
+            f" destroyed: {', '.join(self.waits_for)}"
+        )
+
+
+def pending_erasures(ring: Keyring) -> Iterator[PendingErasure]:
+    """Yield the erasures whose key was once wrapped by a key that has not been destroyed."""
+    for location in locations_of(SubjectKey):
+        with location.entered():
+            known = fingerprints.known_fingerprints(location.alias)
+            rows = list(key_rows(location.alias).filter(wrapped="").order_by("erased_at"))
+        # A key that was only removed from the keyring may still exist elsewhere.
+        gone = {
+            kid
+            for (name, kid), row in known.items()
+            if name == ring.name and row.destroyed_at is not None and kid not in ring.keys
+        }
+        for erased in rows:
+            kids = erased.wrapped_by.split()
+            if waits := [k for k in kids if k not in gone and not _is_destroyed(ring, k)]:
+                yield PendingErasure(erased.subject, erased.tenant, erased.erased_at, waits)

@@ -1,0 +1,278 @@
+"""Erase and export one person's messages in the outbox, and send the erasure event.
+
+Fields that are encrypted with the person's key need no change. An erasure clears the index tag of
+their messages, and replaces the fields that are encrypted with a topic's key.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
+from copy import deepcopy
+from typing import Any
+from uuid import UUID
+
+from django.apps import apps
+from django.db.models import Q, TextField
+from django.db.models.functions import Cast
+from django.db.models.lookups import Contains, IContains
+
+from django_outbox.conf import outbox_settings, settings_problems
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.encryption import erasure, subject_keys
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.erasure import Erasure, Person
+from django_outbox.encryption.fingerprints import verify_for_writing
+from django_outbox.encryption.journal import in_tenant_if_known
+from django_outbox.encryption.jwe import (
+    WRAPPER,
+    erased_member,
+    is_erased_member,
+    member_prefix,
+    member_subject_key,
+    wrap,
+)
+from django_outbox.encryption.locations import has_table, is_configured
+from django_outbox.encryption.rotation import Census, Step, Task, register_source
+from django_outbox.encryption.subject_columns import may_be_of_other_tenant
+from django_outbox.encryption.subjects import Subject, topic_subjects
+from django_outbox.event_types.registry import event_type, latest_version
+from django_outbox.event_types.schemas import member_at
+from django_outbox.event_types.sealing import (
+    is_foreign,
+    null_erased,
+    open_members,
+    personal_members,
+    sealed_members,
+)
+from django_outbox.models import OutboxMessage
+from django_outbox.producer import enqueue
+from django_outbox.tenants import TENANT_HEADER
+from django_outbox.validation import byte_length, write_json
+
+_LABEL = "django_outbox.OutboxMessage"
+_CHUNK = 200
+_UNREACHED = {
+    "events without a subject": "Personal fields of event types that name no subject stay readable.",
+    "events under a topic key": 'Events with encrypt_with="topic", and events from before their'
+    " subject was declared, stay readable with the topic's key in brokers, archives and backups.",
+    "other services": "Consumers and webhook endpoints keep what they have received.",
+    "headers and ids": "Headers, aggregate ids, correlation ids and message keys are in plaintext.",
+    "mail": "E-mails in the outbox name no person. They stay until they are pruned, and dead ones"
+    " until they are discarded.",
+    "incoming webhooks": "Their bodies name no person. They stay as long as e-mails do.",
+    "tasks": "The arguments and results of Celery tasks and Django tasks stay until they are pruned.",
+    "stored errors": "Stored tracebacks and error texts of messages, deliveries, dead letters and"
+    " tasks may quote values.",
+    "stored responses": "Stored HTTP responses and the outcomes of once_outside() stay until they"
+    " are pruned, even if they are encrypted.",
+}
+
+
+def install() -> None:
+    """Make erasures cover the outbox. Called when the app is ready and event types are known."""
+    erasure.register_place("outbox", Messages())
+    for name, explanation in _UNREACHED.items():
+        erasure.register_unreached(name, explanation)
+    if apps.is_installed("django_outbox.webhooks"):
+        explanation = "The start of an endpoint's response is stored with each attempt."
+        erasure.register_unreached("webhook responses", explanation)
+    if topic_subjects:
+        register_source(LeftoverSource())
+    if not settings_problems():
+        declare_erasure_event()
+    erasure.subject_erased.connect(send_erasure_event, dispatch_uid=__name__)
+
+
+class Messages:
+    """The messages in the outbox, in every state. Deliveries refer to them and hold no payload."""
+
+    def erase(self, person: Person, report: Erasure) -> None:
+        """Remove what the person's key does not protect from their messages."""
+        count = 0
+        for message in _messages_of(person):
+            count += _scrub(message, outbox_alias(), dry_run=report.dry_run) or report.had_key
+        if count:
+            report.erased[_LABEL] = count
+
+    def export(self, person: Person) -> dict[str, list[Any]]:
+        """Return the person's messages with their fields decrypted."""
+        __traceback_hide__ = True
+        return {_LABEL: list(map(_exported, _messages_of(person)))}
+
+
+def _exported(message: OutboxMessage) -> dict[str, Any]:
+    __traceback_hide__ = True
+    payload, place = deepcopy(message.payload), (message.topic, message.message_id)
+    own = [each for each in sealed_members(payload) if not is_foreign(each, *place)]
+    open_members(own, keyring(), *place)
+    null_erased(payload)
+    names = ("message_id", "topic", "schema_version", "status", "created_at", "headers")
+    return {**{name: getattr(message, name) for name in names}, "payload": payload}
+
+
+def _messages_of(person: Person) -> Iterator[OutboxMessage]:
+    """Yield the messages that use one of the person's keys, or whose payload has their id."""
+    using = outbox_alias()
+    if subject_keys.database_problem(using) or not has_table(OutboxMessage, using):
+        return  # Events with a subject are refused in such a database.
+    text, condition = Cast("payload", TextField()), Q(pk__in=[])
+    for key_id in person.key_ids:
+        condition |= Q(Contains(text, member_prefix(key_id)))
+    if person.is_current:
+        topics = {t for (t, _), each in topic_subjects.items() if each.kind == person.subject.kind}
+        # This only narrows the search. JSON may escape other characters, and a UUID may lack hyphens.
+        start = person.subject.id[:8]
+        has_id = Q(IContains(text, start)) if start.isascii() and start.isalnum() else Q()
+        condition |= Q(topic__in=topics) & has_id
+    is_shared = may_be_of_other_tenant(OutboxMessage)
+    for message in _scan(using, condition):
+        if person.key_ids & _key_ids(message) or (
+            person.is_current
+            and _subject_of(message) == person.subject
+            and (not is_shared or _tenant_of(message) == person.tenant)
+        ):
+            yield message
+
+
+def _scan(using: str, condition: Q) -> Iterator[OutboxMessage]:
+    rows = OutboxMessage.objects.using(using)
+    # One pass finds the ids, and the payloads are then read a few at a time.
+    pks = list(rows.filter(condition).order_by("pk").values_list("pk", flat=True))
+    for start in range(0, len(pks), _CHUNK):
+        yield from rows.filter(pk__in=pks[start : start + _CHUNK]).order_by("pk")
+
+
+def _key_ids(message: OutboxMessage) -> set[str]:
+    tokens = (member.value[WRAPPER] for member in sealed_members(message.payload))
+    return set(filter(None, map(member_subject_key, tokens)))
+
+
+def _tenant_of(message: OutboxMessage) -> str:
+    headers = message.headers
+    return str(headers.get(TENANT_HEADER, "")) if isinstance(headers, dict) else ""
+
+
+def _subject_of(message: OutboxMessage) -> Subject | None:
+    """Return the person whom a message names. An older version may have declared no subject."""
+    declared = topic_subjects.get((message.topic, message.schema_version)) or next(
+        (each for (topic, _), each in topic_subjects.items() if topic == message.topic), None
+    )
+    return declared and declared.named(member_at(message.payload, declared.pointer))
+
+
+def _scrub(message: OutboxMessage, using: str, *, dry_run: bool) -> bool:
+    """Clear the message's tag and erase its readable personal fields. Return False if it has none."""
+    __traceback_hide__ = True
+    rows = OutboxMessage.objects.using(using).filter(pk=message.pk)
+    payload = message.payload
+    readable = [
+        member
+        for member in personal_members(message.topic, [payload])
+        if member.pointer and not _is_unreadable(member.value)
+    ]
+    if dry_run or not (readable or message.index_tag):
+        return bool(readable or message.index_tag)
+    changes: dict[str, Any] = {"index_tag": ""}
+    if readable:
+        ring, before = keyring(), byte_length(write_json(payload))
+        verify_for_writing(ring, using)
+        for member in readable:
+            place = member.place(message.topic, message.message_id)
+            member.replace(wrap(erased_member(keyring=ring, **place)))
+        size = max(0, message.size + byte_length(write_json(payload)) - before)
+        changes |= {"payload": payload, "size": size}
+    rows.update(**changes)
+    return True
+
+
+def _is_unreadable(value: Any) -> bool:
+    token = value.get(WRAPPER) if isinstance(value, dict) else None
+    return isinstance(token, str) and bool(member_subject_key(token) or is_erased_member(token))
+
+
+class LeftoverSource:
+    """Lets ``outbox_reencrypt`` clean the messages that were written during an erasure."""
+
+    name = "django_outbox.outboxmessage.erased"
+
+    def databases(self) -> Iterable[str]:
+        """Return the alias of the outbox's database, if the outbox has a table there."""
+        home = outbox_alias()
+        return [home] if is_configured(home) and has_table(OutboxMessage, home) else []
+
+    def census(self, using: str) -> Census:
+        """Return no counts, because the source of the payloads counts these messages."""
+        return Census()
+
+    def remaining(self, task: Task) -> int:
+        """Count the messages of erased persons that still have a tag or a readable field."""
+        left, after = 0, None
+        dry_run = Task(using=task.using, dry_run=True)
+        while True:
+            step = self.step(dry_run, after)
+            left, after = left + step.changed, step.after
+            if after is None:
+                return left
+
+    def step(self, task: Task, after: Any) -> Step:
+        """Clean the next batch."""
+        rows = OutboxMessage.objects.using(task.using).filter(pk__gt=after or 0).order_by("pk")
+        batch = list(rows.filter(topic__in={topic for topic, _ in topic_subjects})[: task.limit])
+        by_tenant: dict[str, list[OutboxMessage]] = defaultdict(list)
+        for message in batch:
+            by_tenant[_tenant_of(message)].append(message)
+        changed = 0
+        for tenant, messages in by_tenant.items():
+            with in_tenant_if_known(tenant) if tenant else nullcontext():
+                leftovers = list(_of_erased(messages))
+            changed += sum(_scrub(each, task.using, dry_run=task.dry_run) for each in leftovers)
+        return Step(batch[-1].pk if len(batch) == task.limit else None, changed)
+
+
+def _of_erased(messages: list[OutboxMessage]) -> Iterator[OutboxMessage]:
+    named = [(message, _subject_of(message), _key_ids(message)) for message in messages]
+    subjects = {subject for _, subject, _ in named if subject is not None}
+    rows = subject_keys.current_rows(subjects, subject_keys.keys_alias())
+    erased_keys: set[str] = set()
+    for part in subject_keys.in_chunks({key for _, _, keys in named for key in keys}):
+        erased = subject_keys.key_rows().filter(pk__in=part, wrapped="")
+        erased_keys.update(erased.values_list("pk", flat=True))
+    for message, subject, keys in named:
+        if keys & erased_keys or (subject in rows and not rows[subject].wrapped):
+            yield message
+
+
+# The erasure event.
+
+
+class SubjectErasedEvent:
+    """A person was erased. Erase what you hold about them."""
+
+    schema = {
+        "type": "object",
+        "properties": {"kind": {"type": "string"}, "id": {"type": "string"}},
+        "required": ["kind", "id"],
+    }
+
+
+def declare_erasure_event() -> str:
+    """Register the event type of ``OUTBOX["ERASURE_TOPIC"]`` if it has none, and return the topic."""
+    topic = outbox_settings().erasure_topic
+    if topic and latest_version(topic) is None:
+        event_type(topic)(SubjectErasedEvent)
+    return topic
+
+
+def send_erasure_event(subject: Subject, key_id: str, **kwargs: Any) -> None:
+    """Enqueue the erasure event, if the settings name its topic. Receives ``subject_erased``."""
+    if topic := declare_erasure_event():
+        with database_for(outbox_alias()).atomic():
+            enqueue(
+                topic,
+                {"kind": subject.kind, "id": subject.id},
+                # An erasure that is repeated after a restore is a duplicate for every consumer.
+                message_id=UUID(key_id, version=4),
+                on_conflict="ignore",
+            )

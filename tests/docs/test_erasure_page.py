@@ -1,0 +1,108 @@
+"""The examples of docs/howto/erase-a-person.md run in a new project, with and without tenants."""
+
+import re
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.integration.encryption.conftest import entry
+from tests.support import services
+from tests.support.small_project import SETTINGS, small_project
+
+DOCS = Path(__file__).parents[2] / "docs/howto"
+PAGE = (DOCS / "erase-a-person.md").read_text("utf-8")
+EXAMPLE = r"```python\n# ([^\n]+)\n(.*?)```"
+EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
+COMMANDS = [f"$ {line}" for line in re.findall(r"^python manage.py (.+)$", PAGE, re.MULTILINE)]
+UID = re.search(r"customer:([0-9a-f-]{36})", PAGE)[1]
+CREATE = f"""
+from crm.models import Customer
+Customer.objects.create(uid="{UID}", email="bob@example.com")
+"""
+READER = """
+@consumer("customer.registered", name="crm.reader")
+def read(message):
+    print("the handler got", repr(message.payload["email"]))
+"""
+IN_TWO_TENANTS = f"""
+from django.core.management import call_command
+from crm.models import Customer
+from customers.models import Client
+from django_outbox.tenants import DjangoTenants
+
+tenant = DjangoTenants().activate
+for name in ("acme", "beta"):
+    Client.objects.create(schema_name=name)
+    with tenant(name):
+        exec({CREATE!r})
+        exec({EXAMPLES["In a view, a task or the shell"]!r})
+call_command("outbox_erase", "customer:{UID}", "--noinput", "--tenant", "acme")
+for name in ("acme", "beta"):
+    with tenant(name):
+        print(name, repr(Customer.objects.get(uid="{UID}").email))
+"""
+
+
+def write_examples(project, more_settings=""):
+    project.env |= {"SUBJECT_KEYS": entry("s1"), "ERASURE_JOURNAL": "journal"}
+    project.write("settings.py", SETTINGS + EXAMPLES["settings.py"] + more_settings)
+    for name in ("crm/models.py", "crm/events.py", "crm/admin.py"):
+        project.write(name, EXAMPLES[name])
+
+
+def test_the_examples_run(tmp_path):
+    with small_project(tmp_path, "sqlite", "django_outbox", "crm") as project:
+        write_examples(project, 'OUTBOX = {"ERASURE_TOPIC": "privacy.subject_erased"}')
+        project.write("crm/consumers.py", EXAMPLES["consumers.py in the other service"] + READER)
+        printed = project.run(
+            "$ makemigrations crm",
+            "$ migrate",
+            EXAMPLES["In a view, a task or the shell"],
+            CREATE,
+            f"$ outbox_export customer:{UID}",
+            *COMMANDS,
+            "$ outbox_relay --once",
+            "$ outbox_reencrypt",
+            "$ outbox_keys status",
+            "from django_outbox.models import *; assert ProcessedMessage.objects.count() == 3",
+        )
+    assert "the handler got <erased>" in printed
+    assert printed.count("bob@example.com") == 1
+    assert len(list(tmp_path.glob("journal/erasures/*.json"))) == 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("keys_are_shared", [False, True])
+def test_the_examples_run_with_a_schema_for_each_tenant(tmp_path, database, keys_are_shared):
+    services.require(services.POSTGRESQL_URL, "PostgreSQL")
+    if not find_spec("django_tenants"):
+        services.do_without("django-tenants is not installed")
+    ours = ["django_outbox", "django_outbox.encryption"]
+    tenancy = f"""
+DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
+DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
+SHARED_APPS = ["django_tenants", "customers", *{ours}]
+TENANT_APPS = ["crm", *{[] if keys_are_shared else ours}]
+INSTALLED_APPS = [*SHARED_APPS, "crm"]
+TENANT_MODEL, TENANT_DOMAIN_MODEL = "customers.Client", "customers.Domain"
+OUTBOX_TENANTS = "django_outbox.tenants.DjangoTenants"
+"""
+    with small_project(tmp_path, "postgresql") as project:
+        write_examples(project, tenancy)
+        project.write(
+            "customers/models.py",
+            "from django_tenants.models import DomainMixin, TenantMixin\n"
+            "class Client(TenantMixin): pass\nclass Domain(DomainMixin): pass\n",
+        )
+        printed = project.run(
+            "$ makemigrations crm customers",
+            "$ migrate",
+            IN_TWO_TENANTS,
+            "$ outbox_erase --again",
+            "$ outbox_reencrypt",
+            "$ outbox_keys status",
+            "$ check --database default",
+        )
+    assert "acme <erased>\nbeta 'bob@example.com'" in printed
+    assert len(list(tmp_path.glob("journal/erasures/tenant-acme/*.json"))) == 2

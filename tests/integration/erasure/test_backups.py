@@ -1,0 +1,268 @@
+"""Erasures and backups: the journal, a restore, and destroying the key that wrapped a person's key."""
+
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+from contextlib import closing, suppress
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+
+from django_outbox.encryption import Erased, begin_anew, erase, is_erased, keyring, rotation
+from django_outbox.encryption.crypto import SubjectSecret, open_for_subject, open_stored, parse
+from django_outbox.encryption.exceptions import (
+    EncryptionError,
+    KeyDestroyed,
+    StillInUse,
+    UnknownKey,
+)
+from django_outbox.encryption.models import KeyFingerprint, SubjectKey
+from django_outbox.encryption.subject_checks import check_journal
+from django_outbox.encryption.subject_keys import WRAPPING_CONTEXT
+from django_outbox.encryption.subject_rotation import SubjectKeySource
+from django_outbox.event_types.reading import read_message
+from django_outbox.models import OutboxMessage
+from tests.integration.encryption.conftest import destroys_keys, entry, stored
+from tests.integration.erasure.conftest import (
+    NURSE_VALUES,
+    admit,
+    nurse,
+    on_every_database,
+    patient,
+    received,
+    run,
+    subject,
+)
+from tests.integration.erasure.models import Nurse, Patient
+from tests.support import services
+from tests.support.tenants import HOOK, tenant
+
+__all__ = ["destroys_keys"]
+pytestmark = pytest.mark.usefixtures("clinic", "topics")
+
+TABLES = [model._meta.db_table for model in (Patient, OutboxMessage, SubjectKey, KeyFingerprint)]
+KEYS = "django_outbox_encryption.SubjectKey"
+
+
+def client(program, *words, given=None):
+    """Run a program of the database's own against the database of the test."""
+    if shutil.which(program) is None:
+        services.do_without(f"{program} is not installed")
+    found = connection.settings_dict
+    if connection.vendor == "postgresql":
+        options = ["-h", found["HOST"], "-p", found["PORT"] or 5432, "-U", found["USER"], "-d"]
+    else:
+        options = ["-h", found["HOST"], "-P", found["PORT"] or 3306, "-u", found["USER"]]
+    env = {**os.environ, "PGPASSWORD": found["PASSWORD"], "MYSQL_PWD": found["PASSWORD"]}
+    command = [program, *map(str, options), found["NAME"], *words]
+    return subprocess.run(command, input=given, env=env, check=True, stdout=subprocess.PIPE).stdout
+
+
+def backup():
+    """Dump the tables with the database's own tool, and return a function that restores them."""
+    if connection.vendor == "sqlite":
+        copy = sqlite3.connect(":memory:")
+        connection.connection.backup(copy)
+    elif connection.vendor == "postgresql":
+        dump = client("pg_dump", "--data-only", *(f"--table={table}" for table in TABLES))
+    else:
+        dump = client("mariadb-dump", "--no-create-info", *TABLES)
+
+    def restore():
+        if connection.vendor == "sqlite":
+            with closing(copy):
+                copy.backup(connection.connection)
+            return
+        with connection.cursor() as cursor:
+            for table in TABLES:
+                cursor.execute(f"DELETE FROM {table}")
+        if connection.vendor == "postgresql":
+            client("psql", "-v", "ON_ERROR_STOP=1", given=dump)
+        else:
+            client("mariadb", given=dump)
+
+    return restore
+
+
+def problems():
+    return [each.id.rpartition(".")[2] for each in check_journal(databases=["default"])]
+
+
+def pending():
+    listed = json.loads(run("outbox_keys", "status", "--json"))["pending_erasures"]
+    return {each["subject"]: each["waits_for"] for each in listed}
+
+
+def rewrap():
+    return rotation.reencrypt(SubjectKeySource(), rotation.Task())
+
+
+@on_every_database
+def test_after_the_wrapping_key_is_destroyed_a_dump_opens_only_for_the_other_person(
+    rings, tmp_path, destroys_keys
+):
+    ada, bob = patient("Ada"), patient("Bob")
+    rows = [admit(ada), admit(bob)]
+    restore = backup()
+    erase(subject(ada))
+
+    rings(entry("s2"), entry("s1", "retired"))
+    with pytest.raises(StillInUse):
+        rotation.destroy("subjects", "s1", lambda seconds: None)
+    run("outbox_reencrypt", "django_outbox_encryption")
+    assert pending() == {subject(ada): ["s1"]}
+    rotation.destroy("subjects", "s1", lambda seconds: None)
+    rings(entry("s2"), entry("s1", "destroyed"))
+    assert pending() == {}
+    run("dumpdata", KEYS, "--output", str(tmp_path / "keys.json"))
+
+    restore()
+    wrapped = list(SubjectKey.objects.values_list("wrapped", flat=True))
+    tokens = [stored(each, "name") for each in (ada, bob)]
+    assert all(wrapped)
+    assert all(token.startswith("ob1.s.") for token in tokens)
+    with pytest.raises(KeyDestroyed):  # This is the cost: the dump alone opens for nobody.
+        Patient.objects.get(pk=bob.pk)
+    run("loaddata", str(tmp_path / "keys.json"))
+    assert [repr(each.name) for each in Patient.objects.order_by("pk")] == ["<erased>", "'Bob'"]
+    assert [repr(read_message(received(row)).payload["name"]) for row in rows] == [
+        "<erased>",
+        "'Bob'",
+    ]
+
+    # Ignore the mark of the erasure, and try every remaining key on everything that was stored.
+    remaining = [keyring(name) for name in ("default", "index", "subjects")]
+    secrets = [key.secret for ring in remaining for key in ring.active]
+    for text in [*wrapped, *SubjectKey.objects.values_list("wrapped", flat=True)]:
+        for ring in remaining:
+            with suppress(EncryptionError):
+                secrets.append(open_stored(text, ring, WRAPPING_CONTEXT))
+    readable = set()
+    for token in tokens:
+        for secret in secrets:
+            with suppress(EncryptionError):
+                key = SubjectSecret(parse(token).kid, secret)
+                readable.add(open_for_subject(token, key, "clinic.patient.name"))
+    assert readable == {b"Bob"}
+
+
+@on_every_database
+def test_a_check_fails_after_a_restore_until_the_journal_is_applied(rings):
+    ada, bob = patient("Ada"), patient("Bob")
+    admit(ada)
+    restore = backup()
+    cem = patient("Cem")
+    erase(subject(cem))
+    rings(entry("s2"), entry("s1", "retired"))
+    rewrap()
+    erase(subject(ada))
+    assert problems() == []
+    restore()
+    assert problems() == ["E086", "W088"]
+    assert list(rewrap().failures) == [SubjectKey.objects.get(subject=subject(ada)).pk]
+    run("outbox_erase", "--again", "--dry-run")
+    assert problems() == ["E086", "W088"]
+    run("outbox_erase", "--again")
+    assert problems() == []
+    assert (stored(ada, "email"), Patient.objects.get(email="bob@example.com")) == ("ob1.x", bob)
+    assert OutboxMessage.objects.get().index_tag == ""
+    assert is_erased(subject(cem))
+    assert pending() == {subject(cem): ["s1"], subject(ada): ["s1", "s2"]}
+
+
+def test_the_journal_spares_a_person_who_came_back():
+    ada = patient()
+    old = SubjectKey.objects.get()
+    erase(subject(ada))
+    begin_anew(subject(ada))
+    ada.save()
+    old.save()  # As if only this row had been restored.
+    run("outbox_erase", "--again")
+    assert (problems(), Patient.objects.get().name) == ([], "Ada")
+
+
+def test_the_journal_is_applied_in_every_tenant(settings):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("acme"):
+        nurse()
+        old = SubjectKey.objects.get()
+        erase("nurse:7")
+    with tenant("beta"):
+        nurse()
+    old.save()
+    assert problems() == ["E086"]
+    run("outbox_erase", "--again")
+    assert [each.integer for each in Nurse.objects.order_by("pk")] == ["", 7]
+    assert problems() == []
+
+
+def test_an_erasure_that_missed_the_journal_is_reported_and_added(tmp_path):
+    ada = patient()
+    (tmp_path / "journal").write_text("not a directory")
+    with pytest.raises(CommandError, match="--again"):
+        run("outbox_erase", subject(ada), "--noinput")
+    assert (is_erased(subject(ada)), problems()) == (True, ["E087"])
+    (tmp_path / "journal").unlink()
+    assert problems() == ["W089"]
+    run("outbox_erase", "--again")
+    assert problems() == []
+    shutil.rmtree(tmp_path / "journal")
+    rewrap()
+    assert problems() == []
+
+
+@on_every_database
+def test_wrapping_a_key_again_cannot_undo_an_erasure(rings):
+    ada = patient()
+    rings(entry("s2"), entry("s1", "retired"))
+
+    def erase_first(execute, sql, *args):
+        if sql.startswith("UPDATE") and "batch" in sql:
+            erase(subject(ada))
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(erase_first):
+        assert rewrap().raced == 1
+    assert SubjectKey.objects.get().wrapped == ""
+
+
+def test_destroying_a_wrapping_key_asks_first(rings, monkeypatch):
+    rings(entry("s2"), entry("s1", "retired"))
+    prompts = []
+    monkeypatch.setattr("builtins.input", lambda prompt: prompts.append(prompt) or "no")
+    with pytest.raises(CommandError, match="--noinput"):
+        run("outbox_keys", "destroy", "s1", "--ring", "subjects")
+    assert "SubjectKey" in prompts[0]
+
+
+def test_a_fixture_needs_the_keys_and_cannot_bring_a_person_back(tmp_path):
+    ada, bob = patient("Ada"), patient("Bob")
+    files = {name: str(tmp_path / f"{name}.json") for name in ("rows", "keys", "clear")}
+    run("dumpdata", "clinic.Patient", "--output", files["rows"])
+    run("dumpdata", "clinic.Patient", "--plaintext", "--output", files["clear"])
+    run("dumpdata", KEYS, "--output", files["keys"])
+    for model in (Patient, SubjectKey):
+        model.objects.all().delete()
+    with pytest.raises(UnknownKey):
+        run("loaddata", files["rows"])
+    assert not Patient.objects.exists()
+    run("loaddata", files["rows"], files["keys"])
+    run("loaddata", files["clear"])
+    assert stored(ada, "name").startswith("ob1.s.")
+    erase(subject(ada))
+    run("loaddata", files["keys"], files["rows"])
+    assert (stored(ada, "email"), Patient.objects.get(pk=bob.pk).name) == ("ob1.x", "Bob")
+    with pytest.raises(EncryptionError):
+        run("loaddata", files["clear"])
+
+
+@pytest.mark.parametrize("options", [[], ["--plaintext"]])
+def test_erased_values_of_every_type_survive_a_fixture(tmp_path, options):
+    erase(subject(nurse()))
+    run("dumpdata", "clinic.Nurse", *options, "--output", str(tmp_path / "rows.json"))
+    Nurse.objects.all().delete()
+    run("loaddata", *options, str(tmp_path / "rows.json"))
+    assert {type(value) for value in Nurse.objects.values_list(*NURSE_VALUES).get()} == {Erased}

@@ -1,0 +1,97 @@
+"""The system checks for subjects."""
+
+from inspect import signature
+from pkgutil import resolve_name
+from uuid import uuid4
+
+import pytest
+from django.db import models
+from django.test.utils import isolate_apps
+
+from django_outbox.checks import event_types
+from django_outbox.encryption import EncryptedCharField, EncryptedTextField, compat, subject_checks
+from django_outbox.encryption.exceptions import InvalidSubject
+from tests.integration.encryption.conftest import entry
+
+
+class KeysElsewhere:
+    def db_for_write(self, model, **hints):
+        return "sqlite" if model._meta.model_name == "subjectkey" else "postgresql"
+
+
+def ids(messages):
+    return sorted({each.id.removeprefix("django_outbox_encryption.") for each in messages})
+
+
+@pytest.mark.parametrize(
+    ("column", "expected"),
+    [
+        (lambda: models.UUIDField(default=uuid4, primary_key=True), []),
+        (models.IntegerField, []),
+        (lambda: None, ["E080"]),
+        (models.EmailField, ["E081"]),
+        (EncryptedTextField, ["E081"]),
+        (lambda: models.BigAutoField(primary_key=True), ["E082"]),
+        (lambda: models.IntegerField(db_default=1), ["E082"]),
+    ],
+)
+def test_the_column_of_the_subject(column, expected, monkeypatch):
+    with isolate_apps("tests.testapp"):
+
+        class Row(models.Model):
+            who = column()
+            name = EncryptedCharField(max_length=9, subject=("customer", "who"))
+
+            class Meta:
+                app_label = "testapp"
+
+    monkeypatch.setattr(subject_checks, "subject_fields", lambda: [Row._meta.get_field("name")])
+    assert ids(subject_checks.check_subjects()) == expected
+
+
+def test_the_subject_is_validated_and_written_to_migrations():
+    assert EncryptedTextField(subject=["a", "b"]).deconstruct()[3]["subject"] == ("a", "b")
+    with pytest.raises(InvalidSubject):
+        EncryptedTextField(subject="customer_uid")
+
+
+def test_subjects_need_a_keyring_and_a_journal(clinic_app, rings, settings):
+    assert subject_checks.check_subjects() == []
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": entry("a")}}
+    assert ids(subject_checks.check_subjects()) == ["W084", "W085"]
+
+
+def test_keys_must_be_in_the_database_of_the_values(clinic_app, topics, settings):
+    if "postgresql" not in settings.DATABASES:
+        pytest.skip("needs two databases")
+    settings.DATABASE_ROUTERS = [KeysElsewhere()]
+    assert ids(subject_checks.check_subjects()) == ["E083"]
+    assert ids(event_types.check_subjects()) == ["django_outbox.E150"]
+
+
+@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+def test_mongodb_is_refused(database, clinic_app, topics):
+    assert ids(subject_checks.check_subjects()) == ["E083"]
+    assert ids(event_types.check_subjects()) == ["django_outbox.E150"]
+
+
+def test_the_erasure_event_needs_a_route(outbox_settings):
+    outbox_settings(ERASURE_TOPIC="privacy.erased", ROUTES=[("order.#", {})])
+    assert ids(event_types.check_subjects()) == ["django_outbox.E151"]
+
+
+@pytest.mark.parametrize(
+    ("path", "name", "parameters"),
+    [
+        ("django.db.models.Model", "save_base", ["self", "raw"]),
+        ("django.db.models.QuerySet", "bulk_create", ["self", "objs"]),
+        ("django.contrib.admin.helpers", "display_for_field", ["value"]),
+        ("django.contrib.admin.templatetags.admin_list", "display_for_field", ["value"]),
+    ],
+)
+def test_the_extended_functions_of_django_have_not_changed(path, name, parameters):
+    owner, message = resolve_name(path), f"{path}.{name} has changed. Adapt subject_fields.py."
+    assert (owner, name) in compat.wrapped, message
+    assert list(signature(getattr(owner, name)).parameters)[: len(parameters)] == parameters, (
+        message
+    )

@@ -1,0 +1,54 @@
+"""The vectors for persons' keys, computed from the format's text without this package's code."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from django_outbox.encryption import Subject, crypto, jwe
+from django_outbox.encryption.exceptions import DecryptionFailed, UnknownKey
+from django_outbox.encryption.keyrings import Key
+from django_outbox.encryption.subject_keys import WRAPPING_CONTEXT
+
+VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "subjects.json").read_text("utf-8"))
+FIELD, MEMBER = VECTORS["field"], VECTORS["member"]
+NONCE = bytes.fromhex(VECTORS["nonce_hex"])
+KEY = crypto.SubjectSecret(VECTORS["key_id"], bytes.fromhex(VECTORS["secret_hex"]))
+PLACE = {name: MEMBER[name] for name in ("topic", "message_id", "pointer")}
+
+
+def test_the_wrapped_key():
+    digest = Subject.of(VECTORS["subject"]).digest(VECTORS["tenant"])
+    root = Key.of(VECTORS["kid"], bytes.fromhex(VECTORS["root_key_hex"]))
+    tag = f"{KEY.key_id}:{digest}"
+    assert crypto.seal(KEY.secret, root, WRAPPING_CONTEXT, tag, nonce=NONCE) == VECTORS["wrapped"]
+
+
+@pytest.mark.parametrize(("tag", "name"), [(None, "token"), (FIELD["tag"], "indexed_stored")])
+def test_the_value_of_a_column(tag, name):
+    plaintext, context = FIELD["plaintext"].encode(), FIELD["context"]
+    assert crypto.seal_for_subject(plaintext, KEY, context, tag, nonce=NONCE) == FIELD[name]
+    assert crypto.open_for_subject(FIELD[name], KEY, context) == plaintext
+    assert crypto.subject_key_id(FIELD[name]) == crypto.parse(FIELD[name]).kid == KEY.key_id
+
+
+def test_a_tag_cannot_be_added_or_removed():
+    for stored in (f"{FIELD['tag']}|{FIELD['token']}", FIELD["indexed_stored"].partition("|")[2]):
+        with pytest.raises(DecryptionFailed):
+            crypto.open_for_subject(stored, KEY, FIELD["context"])
+
+
+def test_the_field_of_a_payload():
+    content_key = bytes.fromhex(MEMBER["content_key_hex"])
+    token = jwe.seal_member_for_subject(
+        MEMBER["plaintext"], **KEY._asdict(), **PLACE, content_key=content_key, nonce=NONCE
+    )
+    assert token == MEMBER["token"]
+    assert token.startswith(jwe.member_prefix(KEY.key_id))
+    secrets = {KEY.key_id: KEY.secret}.get
+    assert (
+        jwe.open_member(token, keyring=None, subject_secrets=secrets, **PLACE)
+        == MEMBER["plaintext"]
+    )
+    with pytest.raises(UnknownKey):
+        jwe.open_member(token, keyring=None, **PLACE)
