@@ -20,6 +20,7 @@ from django_outbox.checks import (
     event_types,
     idempotency,
     mail,
+    retry_schedules,
     settings,
     tenants,
 )
@@ -56,6 +57,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     django_tasks.check_task_routes,
     mail.check_backends,
     rabbitmq.check_partitions,
+    retry_schedules.check_retry_schedules,
     kafka.check_config,
     deliveries.check_routes,
     databases.check_database,

@@ -46,6 +46,11 @@ class ConsumedQueue:
         """Return whether a failed message blocks later ones instead of using a wait queue."""
 
     @property
+    def waits_unacknowledged(self) -> bool:
+        """Return whether a message that waits for a retry counts against the broker's ack timeout."""
+        return False
+
+    @property
     def dead_letter_queue(self) -> str:
         """Return the name of this queue's dead-letter queue."""
         return f"{self.name}.dead"

@@ -140,6 +140,11 @@ class WorkQueue(ConsumedQueue):
         return self.partitions > 0
 
     @property
+    def waits_unacknowledged(self) -> bool:
+        """Whether a message that waits for a retry counts against ``consumer_timeout``."""
+        return self.is_ordered
+
+    @property
     def has_buckets(self) -> bool:
         """Whether an aggregate's partition stays the same when RabbitMQ restarts."""
         return 0 < self.partitions <= len(BUCKETS)
