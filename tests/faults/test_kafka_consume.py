@@ -182,20 +182,6 @@ def test_a_partition_that_is_taken_away_in_mid_work_has_its_effect_once(
     assert len(workers.diary.entries("handled")) == 2
 
 
-def test_killed_after_the_commit_it_is_not_handled_again(
-    database: Database, group: Group, workers: Workers
-) -> None:
-    message, good = order(1, do="die after commit"), order(1)
-    consumer = start(workers, group)
-    group.publish(message, good)
-    workers.diary.wait_for("committed", message.id)
-    wait_until(lambda: not consumer.is_alive, "the consumer is killed")
-    consumer.restart()
-    workers.diary.wait_for("handled", good.id)
-    assert len(workers.diary.entries("handling", message.id)) == 1
-    assert LedgerEntry.objects.count() == 2
-
-
 def test_what_kills_its_consumer_is_given_up_and_its_neighbours_are_not(
     database: Database, group: Group, workers: Workers
 ) -> None:

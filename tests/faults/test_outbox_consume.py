@@ -214,16 +214,6 @@ def test_what_no_version_takes_is_dead_lettered_in_the_end(database, plant, work
     assert reason_of(properties) == reason
 
 
-def test_a_postponed_message_charges_no_attempt(database, plant, workers):
-    message = order(do="postpone")
-    start(workers, plant)
-    plant.publish(message)
-    workers.diary.wait_for("handling", message.id, times=6)
-    attempts = {entry["attempt"] for entry in workers.diary.entries("handling", message.id)}
-    assert attempts == {1}
-    assert plant.broker.count(plant.dead_letter_queue) == 0
-
-
 def test_a_wait_longer_than_the_longest_queue_goes_round_until_it_is_over(
     database, rabbitmq, workers
 ):

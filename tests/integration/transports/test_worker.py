@@ -26,12 +26,6 @@ pytestmark = pytest.mark.usefixtures("database")
 SOON = timedelta(milliseconds=1)
 
 
-@pytest.fixture(autouse=True)
-def short_delays(settings):
-    delays = {"BACKOFF_BASE": SOON, "BACKOFF_CAP": SOON}
-    settings.OUTBOX = {**settings.OUTBOX, **delays, "BREAKER_CAP": SOON, "CONSUMERS": delays}
-
-
 def book(message):
     LedgerEntry.objects.create(account=message.aggregate_id, reference=str(message.payload["n"]))
 
@@ -85,14 +79,6 @@ def test_a_message_survives_encoding():
     assert (got.id, got.body, got.headers, got.sequence) == (sent.id, sent.body, sent.headers, 4)
 
 
-def test_a_duplicate_has_no_effect():
-    source, message = InMemorySource(), numbered(1)
-    source.send(message)
-    source.send(message)
-    assert drain(source, ledger()) == 2
-    assert (booked(), len(source)) == ([1], 0)
-
-
 @pytest.mark.parametrize("consumer", [ledger(), ledger(book_all, batch=10)])
 def test_the_ack_follows_the_commit(consumer):
     at_ack = []
@@ -104,35 +90,6 @@ def test_the_ack_follows_the_commit(consumer):
 
     drain(filled(Watched(), 1), consumer)
     assert at_ack == [(False, [0])]
-
-
-@pytest.mark.parametrize("ordered", [False, True])
-@pytest.mark.parametrize(
-    ("errors", "attempts"),
-    [
-        ([ValueError()] * 3, [1, 2, 3]),
-        ([RejectMessage("no")], [1]),
-        ([PostponeMessage(SOON, "later")] * 4 + [RejectMessage("no")], [1] * 5),
-    ],
-)
-def test_attempts_are_counted_until_the_dead_letter(errors, attempts, ordered):
-    seen, source = [], InMemorySource(ordered=ordered)
-
-    def handle(message):
-        book(message)
-        seen.append(message.attempt)
-        raise errors[len(seen) - 1]
-
-    source.send(numbered(1, "a"))
-    run_until_settled(source, ledger(handle, max_attempts=3))
-    assert (seen, booked(), len(source.dead_letters)) == (attempts, [], 1)
-
-
-def test_a_malformed_message_is_dead_lettered():
-    source = InMemorySource()
-    source.send_raw({}, b"{")
-    drain(filled(source, 1), ledger())
-    assert (booked(), len(source.dead_letters)) == ([0], 1)
 
 
 @pytest.mark.parametrize("batch", [None, 10])
@@ -233,21 +190,6 @@ def test_the_worker_stops_after_max_messages(consumer):
     source = filled(InMemorySource(), 5)
     assert drain(source, consumer, max_messages=2) == 2
     assert (booked(), len(source)) == ([0, 1], 3)
-
-
-def test_a_message_that_kills_the_worker_runs_out_of_attempts():
-    source, calls = filled(InMemorySource(), 1), []
-
-    def handle(message):
-        calls.append(message.attempt)
-        raise KeyboardInterrupt
-
-    consumer = ledger(handle, max_attempts=2)
-    for _ in range(3):
-        with pytest.raises(KeyboardInterrupt):
-            run_until_settled(source, consumer)
-    run_until_settled(source, consumer)
-    assert (calls, len(source.dead_letters)) == ([1, 1, 2], 1)
 
 
 class Annotating(InMemorySource):

@@ -1,0 +1,425 @@
+"""The conformance suite: tests that every transport must pass, for pytest and for ``unittest``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, suppress
+from datetime import timedelta
+from time import monotonic, sleep
+from typing import ClassVar, Final, NoReturn
+from unittest import SkipTest, mock
+
+from django.db import connections
+
+from django_outbox.consumers.registry import Consumer
+from django_outbox.exceptions import PostponeMessage, RejectMessage
+from django_outbox.messages import Message
+from django_outbox.testing.scenario import TOPIC, Killed, Scenario, failing
+from django_outbox.transports import Incoming, Source, SourceUnavailable, Worker
+
+#: The seconds between two looks at the dead letters, which may be expensive to list.
+_POLL: Final = 0.05
+#: How often a message may kill its worker before the transport must have dead-lettered it.
+_MAX_DEATHS: Final = 10
+_REASON: Final = "the account is closed"
+
+
+class TransportConformance:
+    """A mixin with the tests that every transport must pass.
+
+    Implement ``publish()``, ``create_source()`` and ``dead_letters()``, and give each test an empty
+    queue. The tests need a database with real commits, so combine the mixin with
+    ``TransactionTestCase``, or use ``pytest.mark.django_db(transaction=True)``. A test that needs an
+    optional method is skipped until you implement that method.
+    """
+
+    topic: ClassVar[str] = TOPIC
+    """The topic of all messages that the tests publish."""
+    keeps_order: ClassVar[bool] = False
+    """Whether the transport promises to keep the messages of one aggregate in order."""
+    retry_delay: ClassVar[timedelta] = timedelta(milliseconds=200)
+    """The delay with which the tests check that a retry is not delivered early."""
+    timeout: ClassVar[float] = 30.0
+    """The seconds after which a test stops waiting and fails."""
+
+    # The methods that a transport implements.
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Send the messages in this order, and return when the transport has stored them."""
+        raise NotImplementedError(f"{type(self).__name__} must implement publish().")
+
+    def create_source(self, consumer: Consumer) -> Source:
+        """Return a new source for the test's queue, as a newly started process would create it."""
+        raise NotImplementedError(f"{type(self).__name__} must implement create_source().")
+
+    def dead_letters(self) -> Sequence[tuple[str, str]]:
+        """Return the message id and the reason of each dead letter, without removing any."""
+        raise NotImplementedError(f"{type(self).__name__} must implement dead_letters().")
+
+    def subscribe(self, consumer: Consumer) -> None:
+        """Prepare the transport for the test's consumer before anything is published. Optional."""
+
+    def publish_malformed(self) -> None:
+        """Send something that cannot be decoded as a message. Optional."""
+        raise SkipTest(f"{type(self).__name__} does not implement publish_malformed().")
+
+    def refusing_writes(self) -> AbstractContextManager[object]:
+        """Return a context manager in which retries and dead letters cannot be stored. Optional.
+
+        It is entered inside a handler. Acknowledgements should keep working if that is possible.
+        """
+        raise SkipTest(f"{type(self).__name__} does not implement refusing_writes().")
+
+    def outage(self) -> AbstractContextManager[object]:
+        """Return a context manager in which the sources cannot reach the transport. Optional."""
+        raise SkipTest(f"{type(self).__name__} does not implement outage().")
+
+    def consume(self, consumer: Consumer, until: Callable[[], bool]) -> None:
+        """Run a new worker until the function returns True, and let it settle its current message.
+
+        Override this method only for a transport that has its own loop instead of a ``Source``. The
+        tests that interfere with the source are then skipped.
+        """
+        Worker(self.create_source(consumer), [consumer]).run(_StopWhen(until))
+
+    # Delivery.
+
+    def test_a_message_arrives_unchanged(self) -> None:
+        """The handler gets the payload, the attributes and the headers that were published."""
+        scenario = self._scenario()
+        sent = scenario.message(aggregate="1")
+        self._deliver(scenario, sent)
+        got = scenario.calls(sent)[0].message
+        for name in ("topic", "payload", "aggregate_type", "aggregate_id", "correlation_id"):
+            _expect(getattr(got, name), getattr(sent, name), f"the message's {name}")
+        _expect(got.headers.get("region"), "eu", "the header 'region'")
+
+    def test_a_duplicate_has_no_second_effect(self) -> None:
+        """A message that is published twice is handled once."""
+        scenario = self._scenario()
+        twice, last = scenario.message(), scenario.message()
+        self._deliver(scenario, twice, twice, last)
+        _expect(sorted(scenario.effects()), sorted(_ids(twice, last)), "the effects")
+
+    def test_a_settled_message_is_not_delivered_again(self) -> None:
+        """After an ack, a retry or a dead letter, the original message is gone."""
+        self._require_source()
+        scenario = self._scenario()
+        retried = scenario.message(failing(ValueError(), times=1))
+        rejected, handled = scenario.message(failing(RejectMessage(_REASON))), scenario.message()
+        self.publish([rejected, retried, handled])
+        self._consume(
+            scenario, lambda: scenario.has_returned(retried, handled) and scenario.calls(rejected)
+        )
+        last, source = scenario.message(), self.create_source(scenario.consumer)
+        self.publish([last])
+        with mock.patch.object(source, "decode", wraps=source.decode) as decode:
+            self._run(scenario, source, lambda: scenario.has_returned(last))
+        _expect(decode.call_count, 1, "the number of messages that the next worker received")
+
+    def test_draining_handles_everything_that_is_due(self) -> None:
+        """``Worker.run(until_empty=True)`` returns, and not before the queue is empty."""
+        self._require_source()
+        scenario = self._scenario()
+        messages = [scenario.message() for _ in range(30)]
+        self.publish(messages)
+        worker = Worker(self.create_source(scenario.consumer), [scenario.consumer])
+        worker.run(_StopWhen(self._limited(lambda: False)), until_empty=True)
+        _expect(len(scenario.effects()), len(messages), "the number of effects")
+
+    # Failures of the handler.
+
+    def test_a_failing_message_is_retried_and_then_dead_lettered(self) -> None:
+        """Retries follow the consumer's schedule, and each failure counts as one attempt."""
+        scenario = self._scenario(delay=self.retry_delay)
+        message = scenario.message(failing(ValueError()))
+        self.publish([message])
+        self._consume(scenario, lambda: len(scenario.calls(message)) >= 3)
+        _expect(scenario.attempts(message), [1, 2, 3], "the attempts")
+        self._expect_delay(scenario, message)
+        self._expect_dead_letter(message, "ValueError")
+        _expect(scenario.effects(), [], "the effects")
+
+    def test_a_rejected_message_is_dead_lettered_at_once(self) -> None:
+        """``RejectMessage`` rolls the effect back, and its text is the dead letter's reason."""
+        scenario = self._scenario()
+        message = scenario.message(failing(RejectMessage(_REASON)))
+        self.publish([message])
+        self._consume(scenario, lambda: scenario.calls(message))
+        self._expect_dead_letter(message, _REASON)
+        _expect(scenario.effects(), [], "the effects")
+
+    def test_a_postponed_message_waits_and_uses_no_attempt(self) -> None:
+        """``PostponeMessage`` delays a message more often than it has attempts."""
+
+        def postpone(call: int) -> None:
+            if call <= 4:
+                delay = self.retry_delay if call == 1 else timedelta(milliseconds=10)
+                raise PostponeMessage(delay, "too early")
+
+        scenario = self._scenario()
+        message = scenario.message(postpone)
+        self._deliver(scenario, message)
+        _expect(scenario.attempts(message), [1] * 5, "the attempts")
+        self._expect_delay(scenario, message)
+        _expect(scenario.effects(), _ids(message), "the effects")
+
+    def test_a_malformed_message_is_dead_lettered(self) -> None:
+        """A message that cannot be decoded neither stops the worker nor is dropped."""
+        scenario = self._scenario()
+        self.publish_malformed()
+        good, has_dead_letter = scenario.message(), self._has_dead_letter()
+        self.publish([good])
+        self._consume(scenario, lambda: scenario.has_returned(good) and has_dead_letter())
+        _expect(len(self.dead_letters()), 1, "the number of dead letters")
+
+    # Order.
+
+    def test_a_waiting_message_is_not_overtaken(self) -> None:
+        """Later messages of an aggregate wait while an earlier one is retried."""
+        self._check_order(batch=None)
+
+    def test_a_waiting_message_is_not_overtaken_in_a_batch(self) -> None:
+        """The order of an aggregate also holds when a failed batch is split."""
+        self._check_order(batch=4)
+
+    def _check_order(self, batch: int | None) -> None:
+        if not self.keeps_order:
+            raise SkipTest(f"{type(self).__name__}.keeps_order is False.")
+        scenario = self._scenario(delay=self.retry_delay, batch=batch)
+
+        def fail_first_attempt(call: int) -> None:
+            if scenario.attempts(waiting)[-1] == 1:
+                raise ValueError
+
+        before = [scenario.message(aggregate="a") for _ in range(2)]
+        waiting = scenario.message(fail_first_attempt, aggregate="a")
+        behind = [scenario.message(aggregate="a") for _ in range(3)]
+        late, other = scenario.message(aggregate="a"), scenario.message(aggregate="b")
+        unpublished = [late]
+
+        def is_done() -> bool:
+            if unpublished and scenario.calls(waiting):
+                self.publish([unpublished.pop()])
+            return scenario.has_returned(*before, waiting, *behind, late, other)
+
+        self.publish([*before, waiting, other, *behind])
+        self._consume(scenario, is_done)
+        effects = [each for each in scenario.effects() if each != str(other.id)]
+        _expect(effects, _ids(*before, waiting, *behind, late), "the order of the effects")
+
+    # The death of a worker.
+
+    def test_a_message_is_not_acknowledged_before_the_commit(self) -> None:
+        """If a worker dies after the handler and before the commit, the message is delivered again."""
+        self._require_source()
+        scenario = self._scenario()
+        connection = connections[scenario.alias]
+
+        def die() -> NoReturn:
+            patches.close()
+            connection.rollback()
+            raise Killed
+
+        def die_at_commit(call: int) -> None:
+            if call == 1 and connection.vendor == "mongodb":  # It does not commit with commit().
+                raise Killed
+            if call == 1:
+                patches.enter_context(mock.patch.object(connection, "commit", die))
+
+        message = scenario.message(die_at_commit)
+        self.publish([message])
+        with ExitStack() as patches, suppress(Killed):
+            self._consume(scenario, lambda: False)
+        _expect(scenario.effects(), [], "the effects after the worker's death")
+        self._consume(scenario, lambda: len(scenario.calls(message)) >= 2)
+        _expect(scenario.effects(), _ids(message), "the effects")
+
+    def test_a_lost_ack_repeats_no_effect(self) -> None:
+        """If a worker dies between the commit and the ack, the next worker skips the message."""
+        self._require_source()
+        scenario = self._scenario()
+        message, source = scenario.message(aggregate="a"), self.create_source(scenario.consumer)
+        self.publish([message])
+        with mock.patch.object(source, "ack", side_effect=Killed), suppress(Killed):
+            self._run(scenario, source, lambda: False)
+        last = scenario.message(aggregate="a")
+        self._deliver(scenario, last)
+        _expect(scenario.effects(), _ids(message, last), "the effects")
+        _expect(len(scenario.calls(message)), 1, "the number of calls")
+        _expect(list(self.dead_letters()), [], "the dead letters")
+
+    def test_a_poison_message_is_dead_lettered_and_its_neighbours_are_not(self) -> None:
+        """A message that kills every worker runs out of attempts."""
+        self._require_source()
+        scenario = self._scenario()
+        first, poison, last = (scenario.message(each) for each in (None, failing(Killed()), None))
+        self.publish([first, poison, last])
+        has_dead_letter = self._has_dead_letter()
+        for _ in range(_MAX_DEATHS):
+            with suppress(Killed):
+                self._consume(
+                    scenario, lambda: scenario.has_returned(first, last) and has_dead_letter()
+                )
+                break
+        else:
+            raise AssertionError(
+                f"The message killed {_MAX_DEATHS} workers and is not dead-lettered. Set"
+                " Incoming.redelivered for a message that was fetched before and never settled."
+            )
+        self._expect_dead_letter(poison, "")
+        _expect(sorted(scenario.effects()), sorted(_ids(first, last)), "the effects")
+
+    # Failures of the transport.
+
+    def test_a_message_stays_if_its_dead_letter_cannot_be_written(self) -> None:
+        """The original is not acknowledged until its dead letter is stored."""
+        scenario = self._scenario()
+        message = self._fail_while_writes_are_refused(scenario, failing(RejectMessage(_REASON)))
+        self._consume(scenario, self._has_dead_letter())
+        self._expect_dead_letter(message, "")
+
+    def test_a_message_stays_if_its_retry_cannot_be_written(self) -> None:
+        """The original is not acknowledged until its retry is stored."""
+        scenario = self._scenario()
+        message = self._fail_while_writes_are_refused(scenario, failing(ValueError(), times=1))
+        self._consume(scenario, lambda: scenario.has_returned(message))
+        _expect(scenario.effects(), _ids(message), "the effects")
+
+    def _fail_while_writes_are_refused(
+        self, scenario: Scenario, fail: Callable[[int], None]
+    ) -> Message:
+        """Let one worker fail on a new message and stop, while the transport refuses writes."""
+        refusing = self.refusing_writes()
+
+        def refuse_and_fail(call: int) -> None:
+            if call == 1:
+                fault.enter_context(refusing)
+            fail(call)
+
+        message = scenario.message(refuse_and_fail)
+        self.publish([message])
+        with ExitStack() as fault:
+            self._consume(scenario, lambda: scenario.calls(message))
+        return message
+
+    def test_the_worker_continues_after_an_outage(self) -> None:
+        """The source reports an outage as ``SourceUnavailable``, reconnects and loses nothing."""
+        self._require_source()
+        outage, scenario = self.outage(), self._scenario()
+        before, during, after = scenario.message(), scenario.message(), scenario.message()
+        source = self.create_source(scenario.consumer)
+        fetch, has_begun, has_ended = source.fetch, False, False
+
+        def fetch_through_outage(limit: int, timeout: float) -> Sequence[Incoming]:
+            nonlocal has_begun, has_ended
+            if not has_begun and scenario.has_returned(before):
+                has_begun = True
+                self.publish([during])
+                fault.enter_context(outage)
+            try:
+                return fetch(limit, timeout)
+            except SourceUnavailable:
+                if has_begun and not has_ended:
+                    has_ended = True
+                    fault.close()
+                    self.publish([after])
+                raise
+
+        self.publish([before])
+        with ExitStack() as fault, mock.patch.object(source, "fetch", fetch_through_outage):
+            self._run(scenario, source, lambda: scenario.has_returned(during, after))
+        _expect(sorted(scenario.effects()), sorted(_ids(before, during, after)), "the effects")
+
+    # Helpers.
+
+    def _scenario(
+        self, *, delay: timedelta = timedelta(milliseconds=50), batch: int | None = None
+    ) -> Scenario:
+        scenario = Scenario(delay=delay, batch=batch)
+        self.subscribe(scenario.consumer)
+        return scenario
+
+    def _require_source(self) -> None:
+        if type(self).consume is not TransportConformance.consume:
+            raise SkipTest(f"{type(self).__name__} has its own loop instead of a Source.")
+
+    def _deliver(self, scenario: Scenario, *messages: Message) -> None:
+        """Publish the messages, and run a worker until the handler has succeeded for each."""
+        self.publish(messages)
+        self._consume(scenario, lambda: scenario.has_returned(*messages))
+
+    def _consume(self, scenario: Scenario, until: Callable[[], object]) -> None:
+        self.consume(scenario.consumer, self._limited(until))
+
+    def _run(self, scenario: Scenario, source: Source, until: Callable[[], object]) -> None:
+        Worker(source, [scenario.consumer]).run(_StopWhen(self._limited(until)))
+
+    def _limited(self, condition: Callable[[], object]) -> Callable[[], bool]:
+        """Return the condition as a function that raises ``AssertionError`` after the timeout."""
+        deadline = monotonic() + self.timeout
+
+        def is_met() -> bool:
+            if condition():
+                return True
+            if monotonic() > deadline:
+                raise AssertionError(
+                    f"The test was still waiting after {self.timeout:g} s. The transport may have"
+                    " lost a message, or not delivered it again."
+                )
+            return False
+
+        return is_met
+
+    def _has_dead_letter(self) -> Callable[[], bool]:
+        """Return a condition that lists the dead letters at most once in each poll interval."""
+        found, next_look = False, 0.0
+
+        def has_dead_letter() -> bool:
+            nonlocal found, next_look
+            if not found and monotonic() >= next_look:
+                found, next_look = bool(self.dead_letters()), monotonic() + _POLL
+            return found
+
+        return has_dead_letter
+
+    def _expect_dead_letter(self, message: Message, reason: str) -> None:
+        is_there = self._limited(self.dead_letters)
+        while not is_there():
+            sleep(_POLL)
+        letters = self.dead_letters()
+        _expect([each for each, _ in letters], _ids(message), "the ids of the dead letters")
+        if reason not in letters[0][1]:
+            raise AssertionError(f"The reason {letters[0][1]!r} does not contain {reason!r}.")
+
+    def _expect_delay(self, scenario: Scenario, message: Message) -> None:
+        first, second, *_ = scenario.calls(message)
+        waited, delay = second.at - first.at, self.retry_delay.total_seconds()
+        if waited < 0.9 * delay:  # The transport's clock may be coarser than ours.
+            raise AssertionError(f"A delay of {delay:g} s ended after {waited:.3f} s.")
+
+
+class _StopWhen:
+    """Stops a worker as soon as a condition has been true."""
+
+    def __init__(self, condition: Callable[[], bool]) -> None:
+        self._condition, self._is_set = condition, False
+
+    @property
+    def is_set(self) -> bool:
+        self._is_set = self._is_set or self._condition()
+        return self._is_set
+
+    def wait(self, seconds: float) -> bool:
+        if not self.is_set:
+            sleep(seconds)
+        return self.is_set
+
+
+def _ids(*messages: Message) -> list[str]:
+    return [str(each.id) for each in messages]
+
+
+def _expect(found: object, expected: object, what: str) -> None:
+    if found != expected:
+        raise AssertionError(f"Expected {what} to be {expected!r}, but found {found!r}.")

@@ -1,0 +1,100 @@
+"""The conformance suite on RabbitMQ: the worker on plain and ordered queues, and Celery's own loop."""
+
+import subprocess
+import sys
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import ClassVar
+
+import pika
+import pytest
+
+from django_outbox.rabbitmq.options import read_connection_options
+from django_outbox.rabbitmq.source import ConsumerOptions, RabbitMQSource
+from django_outbox.rabbitmq.topology import WorkQueue, declare
+from django_outbox.testing import TransportConformance
+from tests.support.plants import Plant, reason_of
+from tests.support.threads import PATIENCE
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+class OnRabbitMQ(TransportConformance):
+    timeout = PATIENCE
+
+    @pytest.fixture(autouse=True)
+    def queue(self, rabbitmq, outbox_settings):
+        self.plant = Plant(rabbitmq)
+        self.letters = []
+        outbox_settings(TOPOLOGY=self.plant.settings)
+        with rabbitmq.proxy() as self.proxy:
+            yield
+        self.plant.remove()
+
+    def publish(self, messages):
+        for message in messages:
+            self.plant.publish(message, correlation_id=message.correlation_id)
+
+    def publish_malformed(self):
+        self.plant.send(b"\xff", pika.BasicProperties())
+
+    def topology(self):
+        return self.plant.topology
+
+    def create_source(self, consumer):
+        plant = self.plant
+        connection, _ = read_connection_options({"URL": plant.broker.through(self.proxy)}, "test")
+        return RabbitMQSource(
+            ConsumerOptions((plant.queue,), (consumer,), self.topology(), connection)
+        )
+
+    def dead_letters(self):
+        for properties, _ in self.plant.broker.take(self.plant.dead_letter_queue):
+            message_id = properties.message_id or (properties.headers or {}).get("id")
+            self.letters.append((message_id, reason_of(properties)))
+        return self.letters
+
+    @contextmanager
+    def refusing_writes(self):
+        """RabbitMQ returns the copies, because no queue takes them."""
+        plant = self.plant
+        [queue] = plant.topology.queues
+        for name in (queue.dead_letter_queue, *(name for _, name in queue.wait_queues)):
+            plant.broker.channel.queue_delete(name)
+        yield
+        list(declare(plant.topology, plant.connection))
+
+    @contextmanager
+    def outage(self):
+        self.proxy.refuse()
+        yield
+        self.proxy.accept()
+
+
+class TestRabbitMQ(OnRabbitMQ):
+    retry_delay = timedelta(seconds=1.2)  # longer than the longest wait queue
+
+
+class OrderedQueue(WorkQueue):
+    """Is consumed like a partition, but needs no plugin in the broker."""
+
+    is_ordered = True
+
+
+class TestOrderedRabbitMQ(OnRabbitMQ):
+    keeps_order = True
+    suites: ClassVar = {"overtaken": None, "": "thorough"}
+
+    def topology(self):
+        return replace(self.plant.topology, queues=(OrderedQueue(self.plant.queue),))
+
+
+@pytest.mark.thorough
+def test_celery_conforms(rabbitmq):
+    """A worker changes Celery's global state and the logging, so it must not run in this process."""
+    suite = Path(__file__).with_name("celery_conformance.py")
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(suite)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout
