@@ -1,0 +1,76 @@
+"""The transport of the how-to passes the conformance suite, and the commands run it."""
+
+import ast
+from importlib import import_module
+
+import pytest
+import redis
+
+from tests.support import services
+from tests.support.pages import DOCS, Reader
+
+PROJECT = """
+```console
+$ django-admin startproject mysite .
+```
+
+```{code-block} python
+:caption: mysite/settings.py (at the end)
+
+INSTALLED_APPS = ["django_outbox", "mysite"]
+ROOT_URLCONF = None
+```
+
+```{code-block} python
+:caption: mysite/consumers.py
+
+from django_outbox.consumers import consumer
+
+@consumer("invoice.issued", name="ledger")
+def book(message):
+    print("booked", message.payload["number"])
+```
+"""
+USE = """
+```console
+$ python manage.py migrate
+```
+
+```pycon
+>>> from django.db import transaction
+>>> from django_outbox import enqueue
+>>> with transaction.atomic():
+...     _ = enqueue("invoice.issued", {"number": 7})
+```
+
+```console
+$ python manage.py outbox_relay --once
+$ python manage.py outbox_consume --publisher default
+...booked 7
+...
+```
+"""
+PAGE = (DOCS / "howto/add-a-transport.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.thorough
+def test_the_transport_of_the_page_conforms_and_delivers(tmp_path):
+    services.require(services.REDIS_URL, "Redis")
+    queue = services.session_name("events")
+    page = PAGE.replace("redis://127.0.0.1:6379/0", services.REDIS_URL)
+    with redis.Redis.from_url(services.REDIS_URL) as client:
+        try:
+            Reader(tmp_path).do(PROJECT + page.replace('"events"', repr(queue)) + USE)
+            assert not client.exists(queue)
+        finally:
+            client.delete(queue, f"{queue}:fetches")
+
+
+def test_the_page_imports_only_names_of_the_api_reference():
+    reference = (DOCS / "reference/api.md").read_text(encoding="utf-8")
+    lines = [line for line in PAGE.splitlines() if line.startswith("from django_outbox")]
+    assert lines
+    for node in ast.parse("\n".join(lines)).body:
+        for name in node.names:
+            assert name.name in import_module(node.module).__all__
+            assert f":: {node.module}.{name.name}\n" in reference
