@@ -41,6 +41,7 @@ class TransportConformance:
     """The delay with which the tests check that a retry is not delivered early."""
     timeout: ClassVar[float] = 30.0
     """The seconds after which a test stops waiting and fails."""
+    _source: Source
 
     # The methods that a transport implements.
 
@@ -74,13 +75,21 @@ class TransportConformance:
         """Return a context manager in which the sources cannot reach the transport. Optional."""
         raise SkipTest(f"{type(self).__name__} does not implement outage().")
 
+    def crash(self, source: Source) -> None:
+        """Prepare the source for a simulated death of its worker, which will still close it. Optional.
+
+        Implement this method if ``close()`` or ``release()`` removes the evidence of a crash, for
+        example by taking back a started attempt. It may be called inside the handler's transaction.
+        """
+
     def consume(self, consumer: Consumer, until: Callable[[], bool]) -> None:
         """Run a new worker until the function returns True, and let it settle its current message.
 
         Override this method only for a transport that has its own loop instead of a ``Source``. The
         tests that interfere with the source are then skipped.
         """
-        Worker(self.create_source(consumer), [consumer]).run(_StopWhen(until))
+        self._source = self.create_source(consumer)
+        Worker(self._source, [consumer]).run(_StopWhen(until))
 
     # Delivery.
 
@@ -219,11 +228,11 @@ class TransportConformance:
         def die() -> NoReturn:
             patches.close()
             connection.rollback()
-            raise Killed
+            self._die()
 
         def die_at_commit(call: int) -> None:
             if call == 1 and connection.vendor == "mongodb":  # It does not commit with commit().
-                raise Killed
+                self._die()
             if call == 1:
                 patches.enter_context(mock.patch.object(connection, "commit", die))
 
@@ -241,7 +250,7 @@ class TransportConformance:
         scenario = self._scenario()
         message, source = scenario.message(aggregate="a"), self.create_source(scenario.consumer)
         self.publish([message])
-        with mock.patch.object(source, "ack", side_effect=Killed), suppress(Killed):
+        with mock.patch.object(source, "ack", side_effect=self._die), suppress(Killed):
             self._run(scenario, source, lambda: False)
         last = scenario.message(aggregate="a")
         self._deliver(scenario, last)
@@ -253,7 +262,7 @@ class TransportConformance:
         """A message that kills every worker runs out of attempts."""
         self._require_source()
         scenario = self._scenario()
-        first, poison, last = (scenario.message(each) for each in (None, failing(Killed()), None))
+        first, poison, last = (scenario.message(each) for each in (None, self._die, None))
         self.publish([first, poison, last])
         has_dead_letter = self._has_dead_letter()
         for _ in range(_MAX_DEATHS):
@@ -353,7 +362,12 @@ class TransportConformance:
         self.consume(scenario.consumer, self._limited(until))
 
     def _run(self, scenario: Scenario, source: Source, until: Callable[[], object]) -> None:
+        self._source = source
         Worker(source, [scenario.consumer]).run(_StopWhen(self._limited(until)))
+
+    def _die(self, *arguments: object) -> NoReturn:
+        self.crash(self._source)
+        raise Killed
 
     def _limited(self, condition: Callable[[], object]) -> Callable[[], bool]:
         """Return the condition as a function that raises ``AssertionError`` after the timeout."""

@@ -36,18 +36,21 @@ USE = """
 $ python manage.py migrate
 ```
 
-```pycon
->>> from django.db import transaction
->>> from django_outbox import enqueue
->>> with transaction.atomic():
-...     _ = enqueue("invoice.issued", {"number": 7})
+```{code-block} python
+:caption: issue.py
+
+from django.db import transaction
+from django_outbox import enqueue
+
+with transaction.atomic():
+    enqueue("invoice.issued", {"number": 7})
 ```
 
 ```console
+$ python manage.py shell -c "import issue"
 $ python manage.py outbox_relay --once
 $ python manage.py outbox_consume --publisher default
 ...booked 7
-...
 ```
 """
 PAGE = (DOCS / "howto/add-a-transport.md").read_text(encoding="utf-8")
