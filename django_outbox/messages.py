@@ -77,7 +77,13 @@ class Message:
         if self.event_id:
             return self
         event_id = str(self.id)
-        return replace(self, id=event_identity(self.source, event_id), event_id=event_id)
+        is_random = self.id.version in _RANDOM_VERSIONS
+        identity = self.id if is_random else event_identity(self.source, event_id)
+        # This runs for every message, and replace() is several times slower.
+        copy = object.__new__(type(self))
+        vars(copy).update(vars(self), id=identity, event_id=event_id)
+        vars(copy).pop("payload", None)
+        return copy
 
     @property
     def canonical_event_id(self) -> str:

@@ -422,6 +422,12 @@ class Database(ABC):
             self._held_elsewhere -= ids
         return new
 
+    def prepare_inbox(self, *, is_on: bool) -> None:  # noqa: B027 - only PostgreSQL gains from it
+        """Say whether this thread's connection should keep the inbox's INSERT as a prepared statement.
+
+        Only a worker that owns its connection should turn this on.
+        """
+
     def insert_missing(self, rows: Sequence[Model]) -> None:
         """Insert instances of one model in the caller's transaction, skipping existing keys."""
         type(rows[0])._base_manager.using(self.alias).bulk_create(rows, ignore_conflicts=True)

@@ -351,6 +351,7 @@ class PostgreSQL(Database):
         super().__init__(alias)
         self._prepared = PreparedStatements()
         self._watched: WeakSet[Any] = WeakSet()
+        self._preparing_inbox: WeakSet[Any] = WeakSet()
 
     @property
     def connection(self) -> DatabaseWrapper:
@@ -474,8 +475,11 @@ class PostgreSQL(Database):
         self, consumer: str, max_wait: float, values: tuple[UUID, str, str, str, int | None]
     ) -> set[UUID]:
         sql = _insert_one_processed_sql(self.inbox_table, max_wait)
-        with self.connection.cursor() as cursor:
-            cursor.execute(sql, (consumer, str(values[0]), *values[1:]))
+        params, connection = (consumer, str(values[0]), *values[1:]), self.connection
+        if connection in self._preparing_inbox and not compat.in_nested_block(connection):
+            return {values[0]} if self._insert_prepared(sql, params) else set()
+        with connection.cursor() as cursor:
+            cursor.execute(sql, params)
             if cursor.rowcount == 1:
                 return {values[0]}
             if compat.in_nested_block(
@@ -483,6 +487,24 @@ class PostgreSQL(Database):
             ):  # The caller's transaction continues, so restore its timeout.
                 cursor.execute(f"SELECT {_RESET_LOCK_TIMEOUT}")
             return set()
+
+    def prepare_inbox(self, *, is_on: bool) -> None:
+        if is_on and self._uses_prepared:
+            self._preparing_inbox.add(self.connection)
+        else:
+            self._preparing_inbox.discard(self.connection)
+
+    def _insert_prepared(self, sql: str, params: Sequence[Any]) -> bool:
+        connection = self.connection
+        try:
+            with connection.cursor() as cursor:
+                rows = run_together(cursor, self._as_prepared([sql]), params)
+        except DatabaseError as error:
+            if is_void_plan(error) and self._disable_prepared():
+                raise MessageInProgress from error  # The message is postponed, without an attempt.
+            raise
+        self._prepared.mark_prepared(connection.connection)
+        return bool(rows)
 
     @contextmanager
     def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:

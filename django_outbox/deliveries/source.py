@@ -20,17 +20,17 @@ from django.db import connections
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.delivery import retry_policy
 from django_outbox.databases import compat
-from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Dispatcher
 from django_outbox.deliveries.runners import start_thread
-from django_outbox.deliveries.store import ClaimedDelivery
+from django_outbox.deliveries.store import ClaimedDelivery, Statement
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 
-__all__ = ["DatabaseSource", "running_delivery"]
+__all__ = ["DatabaseSource", "running_delivery", "write_with_settle"]
 
 #: Deliveries that have not started this many seconds after their claim are released to other workers.
 LONGEST_HOLD: Final = 0.5
@@ -59,16 +59,28 @@ class _Held:
     needs_undo: bool = False
     """Whether a start may be stored that has to be taken back if the delivery is released."""
     was_called: bool = False
+    result: Statement | None = None
 
 
-_running: ContextVar[ClaimedDelivery | None] = ContextVar("django_outbox_delivery", default=None)
+_running: ContextVar[_Held | None] = ContextVar("django_outbox_delivery", default=None)
 
 
 def running_delivery(message: Message) -> ClaimedDelivery | None:
     """Return the delivery for which this thread is handling the message, or None if there is none."""
     running = _running.get()
-    own = running and running.message
-    return running if own and own.id == message.id else None
+    own = running and running.delivery.message
+    return running.delivery if running and own and own.id == message.id else None
+
+
+def write_with_settle(statement: Statement) -> None:
+    """Run the statement at the end of the running handler's transaction, which must be in the outbox's database.
+
+    On PostgreSQL it is prepared, and shares its round trip with the statement that settles the delivery.
+    """
+    running = _running.get()
+    if running is None:
+        raise RuntimeError("No delivery is running in this thread.")
+    running.result = statement
 
 
 class DatabaseSource(Source):
@@ -141,6 +153,7 @@ class DatabaseSource(Source):
             if claim is None:
                 return []
             self._settles_with_effect = self._store.can_settle_with_effect
+        self._database.prepare_inbox(is_on=True)
         held = [_Held(each) for each in claim.deliveries]
         with self._lock:
             self._claim, self._held, self._extended = claim, dict.fromkeys(held), claim.began
@@ -166,7 +179,7 @@ class DatabaseSource(Source):
         """Return the message that was read with the claim."""
         if item.message is None:
             raise MalformedMessage("message", "is no longer in the outbox")
-        return item.message
+        return item.message.identified()
 
     def is_lost(self, item: Incoming) -> bool:
         """Return whether the delivery was released, cancelled or taken over by another worker."""
@@ -197,7 +210,7 @@ class DatabaseSource(Source):
         for each in held:
             if each.state is not _State.LOST:
                 each.state, each.was_called = _State.RUNNING, True
-        _running.set(held[0].delivery if len(held) == 1 else None)
+        _running.set(held[0] if len(held) == 1 else None)
 
     def record_duration(self, seconds: float, messages: int) -> None:
         """Note the handler's time, which decides the size of the next claim and whose turn it is."""
@@ -207,17 +220,26 @@ class DatabaseSource(Source):
 
     def ack_in_transaction(self, items: Sequence[Incoming], using: str) -> bool:
         """Mark the deliveries as done in the handler's transaction, if that is in the same database."""
-        if using != self._database.alias or not self._settles_with_effect:
+        if using != self._database.alias:
             return True
         held: list[_Held] = [each.handle for each in items]
         connection = self._database.connection
-        if compat.in_nested_block(connection):  # It is a test, whose transaction never commits.
+        result, held[0].result = held[0].result, None
+        # A nested transaction is that of a test, which never commits.
+        if not self._settles_with_effect or compat.in_nested_block(connection):
+            if result:
+                self._store.execute(result)
             return True
         # An on_commit callback of the handler could kill the process, and the next delivery would be blamed.
         following = self._take_following() if compat.commit_callbacks(connection) <= 1 else None
-        is_held, is_started = self._store.finish(
-            [each.delivery for each in held], following and following.delivery
-        )
+        try:
+            is_held, is_started = self._store.finish(
+                [each.delivery for each in held], following and following.delivery, after=result
+            )
+        except DatabaseError as error:
+            if is_void_plan(error):
+                raise SourceUnavailable("a prepared statement was lost") from error
+            raise
         if is_held:
             started = following if is_started else None
             connection.on_commit(partial(self._note_commit, held, started))
@@ -287,6 +309,7 @@ class DatabaseSource(Source):
 
     def close(self) -> None:
         """Release what is still held and end the background thread. The source can be used again."""
+        self._database.prepare_inbox(is_on=False)
         self._closing.set()
         if self._keeper is not None:
             self._keeper.join()

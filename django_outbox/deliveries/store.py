@@ -44,6 +44,13 @@ class NewDelivery(NamedTuple):
     blocks_when_dead: bool
 
 
+class Statement(NamedTuple):
+    """SQL that writes a handler's result, and its parameters."""
+
+    sql: str
+    params: Sequence[Any]
+
+
 class Lane(NamedTuple):
     """The pending deliveries of one destination, task queue and priority."""
 
@@ -361,17 +368,28 @@ class DeliveryStore(ABC):
         return self._change_unlocked(START, deliveries, attempt_of(deliveries))
 
     def finish(
-        self, deliveries: Sequence[ClaimedDelivery], then_start: ClaimedDelivery | None = None
+        self,
+        deliveries: Sequence[ClaimedDelivery],
+        then_start: ClaimedDelivery | None = None,
+        *,
+        after: Statement | None = None,
     ) -> tuple[bool, bool]:
         """Mark the deliveries as done and ``then_start`` as started, in the caller's transaction if there is one.
 
         Return whether all deliveries still had their lease, and whether ``then_start`` did. If the first is
-        False, roll the transaction back.
+        False, roll the transaction back. The statement ``after`` runs first, in the same round trip if possible.
         """
+        if after:
+            self.execute(after)
         is_held = self._change(FINISH, deliveries, attempt_of(deliveries)) == len(deliveries)
         if not is_held or then_start is None:
             return is_held, False
         return True, bool(self.start_unlocked([then_start]))
+
+    def execute(self, statement: Statement) -> None:
+        """Run a statement by itself."""
+        with self.database.connection.cursor() as cursor:
+            cursor.execute(*statement)
 
     def retry(
         self,

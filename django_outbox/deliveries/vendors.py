@@ -33,6 +33,7 @@ from django_outbox.deliveries.store import (
     DeliveryStore,
     Lane,
     NewDelivery,
+    Statement,
     Survey,
     attempt_of,
     claimed_deliveries,
@@ -132,8 +133,11 @@ SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('idle_in_transaction_session_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
     set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
-    set_config('synchronous_commit', 'off', TRUE)
+    set_config('plan_cache_mode', 'force_generic_plan', TRUE), set_config('synchronous_commit', 'off', TRUE)
 """
+# In a handler's transaction. Planning takes longer than the statement, so the plan is kept, and it must still
+# be right after a small table has grown. The statement itself resets both settings.
+_BY_ID: Final = ("SET LOCAL enable_seqscan = off", "SET LOCAL plan_cache_mode = force_generic_plan")
 _READ_COMMITTED: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 _ANY_ID: Final = "id = ANY(%s::bigint[])"
 _FIRST_AFTER: Final = f"""LATERAL (
@@ -200,7 +204,8 @@ _START_UNLOCKED: Final = START.replace(
 )
 _FINISH_AND_START: Final = f"""
 WITH finished AS ({FINISH} RETURNING 1), started AS ({_START_UNLOCKED})
-SELECT (SELECT count(*) FROM finished), (SELECT count(*) FROM started)
+SELECT (SELECT count(*) FROM finished), (SELECT count(*) FROM started),
+    set_config('enable_seqscan', NULL, TRUE), set_config('plan_cache_mode', NULL, TRUE)
 """
 _MESSAGE_AS: Final = {
     "payload": "message.payload::text",
@@ -248,11 +253,17 @@ class PostgreSQLStore(DeliveryStore):
         return {row_id for (row_id,) in rows}
 
     def finish(
-        self, deliveries: Sequence[ClaimedDelivery], then_start: ClaimedDelivery | None = None
+        self,
+        deliveries: Sequence[ClaimedDelivery],
+        then_start: ClaimedDelivery | None = None,
+        *,
+        after: Statement | None = None,
     ) -> tuple[bool, bool]:
-        params = _fenced(deliveries)
+        statements = [after.sql] if after else []
+        params = [*(after.params if after else ()), *_fenced(deliveries)]
         params += _fenced([then_start]) if then_start else [None, "{}", None]
-        [(finished, started)] = self._run([self._sql(_FINISH_AND_START)], params)
+        statements.append(self._sql(_FINISH_AND_START))
+        [(finished, started, *_)] = self._run(statements, params, joining=_BY_ID)
         return finished == len(deliveries), started == 1
 
     def wake(self) -> None:
@@ -273,8 +284,13 @@ class PostgreSQLStore(DeliveryStore):
     def _notifies(self) -> bool:
         return outbox_settings().wakeup != "poll"
 
-    def _run(self, statements: Sequence[str], params: Sequence[Any]) -> list[tuple[Any, ...]]:
-        """Run the statements in one round trip and one transaction, and return the rows of the last one."""
+    def _run(
+        self, statements: Sequence[str], params: Sequence[Any], joining: Sequence[str] = ()
+    ) -> list[tuple[Any, ...]]:
+        """Run the statements in one round trip and one transaction, and return the rows of the last one.
+
+        If the caller has a transaction open, the commands in ``joining`` run first.
+        """
         connection = self.database.connection
         is_ours = not compat.in_atomic_block(connection)
         if is_ours and not connection.get_autocommit():
@@ -288,7 +304,9 @@ class PostgreSQLStore(DeliveryStore):
                 prepared.give_up(driver)
             commands = prepared.commands(driver, commands)
             try:
-                rows = run_together(cursor, [_READ_COMMITTED] * is_ours + commands, params)
+                rows = run_together(
+                    cursor, [*([_READ_COMMITTED] if is_ours else joining), *commands], params
+                )
             except DatabaseError as error:
                 if is_void_plan(error) and prepared.give_up(driver) and is_ours:
                     return self._run(statements, params)

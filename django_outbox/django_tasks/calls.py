@@ -10,8 +10,9 @@ from __future__ import annotations
 import json
 import os
 import socket
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from dataclasses import replace
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
@@ -431,19 +432,23 @@ def _begin(message: Message) -> TaskRun | None:
     return run if is_new_attempt else None
 
 
+#: Calls the task that is being attempted, and stores its return value.
+_effect: ContextVar[Callable[[], None]] = ContextVar("django_outbox_task")
+#: Runs an atomic task in the transaction of its inbox row. Creating a consumer for each task would be slow.
+_IN_TRANSACTION: Final = Consumer(name=CONSUMER, handler=lambda _: _effect.get()(), open=False)
+
+
 def _attempt(message: Message, run: TaskRun) -> bool:
     """Run the task and store its return value. Return False if another worker already ran it."""
     __traceback_hide__ = True
     result = _result_of(message, run)
     notify(signals.task_started, type(result.task.get_backend()), task_result=result)
     if not getattr(result.task.func, "django_outbox_non_atomic", False):
-        in_transaction = replace(
-            consumer_named(CONSUMER),
-            mode=Mode.TRANSACTIONAL,
-            handler=lambda _: _succeed(message, run, _call(result)),
-            keeps_inbox=False,
-        )
-        processed = process(in_transaction, message)
+        token = _effect.set(lambda: _succeed(message, run, _call(result)))
+        try:
+            processed = process(_IN_TRANSACTION, message)
+        finally:
+            _effect.reset(token)
         if processed is Processed.ERASED:
             raise SubjectErased("the task tried to store data for an erased person.")
         return processed is Processed.HANDLED

@@ -17,6 +17,8 @@ from django.tasks.base import TaskResultStatus
 from django_outbox.databases import Database, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, sql_of_now
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.source import write_with_settle
+from django_outbox.deliveries.store import Statement
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
 
 #: Stands in ``worker_ids`` for a worker that died before it could store its id.
@@ -67,9 +69,9 @@ def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> 
 
 
 def store_success(database: Database, delivery_id: int, worker: str, return_value: str) -> None:
-    """Write the result of a first attempt in the open transaction. ``return_value`` is JSON text."""
-    with database.connection.cursor() as cursor:
-        cursor.execute(_statement(database), [json.dumps([worker]), return_value, delivery_id])
+    """Write the result of a first attempt at the end of its transaction. ``return_value`` is JSON text."""
+    params = [json.dumps([worker]), return_value, delivery_id]
+    write_with_settle(Statement(_statement(database), params))
 
 
 @lru_cache(maxsize=64)

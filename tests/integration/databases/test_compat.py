@@ -92,6 +92,9 @@ def test_a_connection_knows_its_autocommit_mode_errors_and_age(connect):
     compat.ignore_max_age(other)
     other.close_if_unusable_or_obsolete()
     assert other.connection is not None, changed("close_at")
+    other.run_on_commit.append(None)
+    assert compat.commit_callbacks(other) == 1, changed("run_on_commit")
+    other.run_on_commit.clear()
     assert not compat.had_errors(other)
     with suppress(DatabaseError), other.cursor() as cursor:
         cursor.execute("SELECT no_such_column")

@@ -71,7 +71,8 @@ def test_a_task_stores_its_result(project, seal):
     assert ("$jwe" in TaskRun.objects.get().return_value) is seal
 
 
-def test_a_task_costs_one_transaction_and_one_inbox_row():
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_task_costs_one_transaction_and_two_statements():
     for amount in range(5):
         tasks.book.enqueue("ledger", amount)
     Relay().drain()
@@ -79,8 +80,9 @@ def test_a_task_costs_one_transaction_and_one_inbox_row():
         call_command("outbox_consume", "--once")
     statements = [each["sql"] for each in queries]
     assert statements.count("COMMIT") == 5
-    assert sum(ProcessedMessage._meta.db_table in each for each in statements) == 5
-    assert sum(TaskRun._meta.db_table in each for each in statements) == 5
+    # BEGIN, the inbox row, the task's two queries, its result with the settle, and COMMIT.
+    first, last = statements.index("BEGIN"), len(statements) - statements[::-1].index("COMMIT")
+    assert len([each for each in statements[first:last] if "pg_backend_pid" not in each]) == 5 * 6
 
 
 def test_a_claimed_task_is_ready_until_it_starts():

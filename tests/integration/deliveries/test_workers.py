@@ -1,0 +1,276 @@
+"""``outbox_consume`` on deliveries: threads, slow handlers, stopping, crashes and outages."""
+
+import os
+import signal
+import threading
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.conf import settings
+from django.core.management import CommandError, call_command
+from django.db import connection, connections, transaction
+
+from django_outbox import Unique
+from django_outbox.consumers import consumer
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries import source, workers
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.dispatch import Pace
+from django_outbox.models import Delivery, ProcessedMessage
+from django_outbox.relay.loop import Relay
+from tests.conftest import EVERY_DATABASE, point_default_at
+from tests.support.children import Child
+from tests.support.deliveries import SETTINGS, book, booked, consume, running, send, states
+from tests.support.proxy import TcpProxy
+from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
+
+pytestmark = pytest.mark.usefixtures("transport")
+on_servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+
+
+@pytest.fixture
+def large_claims(monkeypatch):
+    monkeypatch.setattr(Pace, "rows", 10)
+
+
+def fan_out():
+    store_consumers()
+    Relay().drain()
+
+
+@on_servers
+def test_threads_run_one_consumer_at_the_same_time():
+    barrier = threading.Barrier(3, timeout=PATIENCE)
+
+    @consumer("order.#", name="ledger")
+    def meet(message):
+        barrier.wait()
+        book(message)
+
+    with running("--relay", "--concurrency", "3"):
+        send(1, 2, 3)
+        wait_until(lambda: sorted(booked()) == [1, 2, 3], "all three have run")
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_threads_keep_the_order_of_each_aggregate():
+    consumer("order.#", name="ledger")(lambda message: book(message, message.aggregate_id))
+    with running("--relay", "--concurrency", "3"):
+        for number in range(0, 12, 3):
+            for aggregate in "abc":
+                send(number, number + 1, number + 2, aggregate=aggregate)
+        wait_until(lambda: Delivery.objects.done().count() == 36, "all are handled")
+    assert [booked(each) for each in "abc"] == [list(range(12))] * 3
+
+
+@on_servers
+def test_a_consumer_that_hangs_in_every_thread_does_not_stop_another(monkeypatch):
+    monkeypatch.setattr(workers, "OCCUPIED_AFTER", 0.05)
+    hanging, go_on = [], threading.Event()
+    consumer("order.slow", name="slow")(lambda message: (hanging.append(1), go_on.wait(PATIENCE)))
+    consumer("order.placed", name="ledger")(book)
+    with running("--relay", "--concurrency", "2"):
+        send(1, 2, 3, topic="order.slow")
+        wait_until(lambda: len(hanging) == 2, "both threads hang")
+        send(1, 2)
+        wait_until(lambda: booked() == [1, 2], "the other consumer has run")
+        assert len(hanging) == 2
+        go_on.set()
+
+
+@pytest.mark.usefixtures("large_claims")
+def test_a_consumer_with_a_backlog_takes_turns_with_another():
+    calls = []
+    consumer("order.many", name="busy")(lambda message: calls.append("busy"))
+    consumer("order.placed", name="ledger")(lambda message: calls.append("ledger"))
+    send(*range(30), topic="order.many")
+    send(1)
+    consume()
+    assert calls.index("ledger") <= 10
+
+
+@on_servers
+@pytest.mark.usefixtures("large_claims")
+def test_a_slow_handler_keeps_its_lease_and_releases_what_waits_behind_it(
+    monkeypatch, outbox_settings
+):
+    monkeypatch.setattr(source, "LONGEST_HOLD", 0.05)
+    started, go_on = threading.Event(), threading.Event()
+    consumer("order.#", name="ledger")(lambda message: (started.set(), go_on.wait(PATIENCE)))
+    send(1, 2)
+    fan_out()
+    outbox_settings(LEASE=1, CONFIRM_TIMEOUT=0.2)
+    with running():
+        wait_for(started, "the handler has started")
+        first = Delivery.objects.get(is_running=True).lease_expires_at
+        wait_until(Delivery.objects.filter(lease_expires_at__gt=first).exists, "it is extended")
+        assert Delivery.objects.due().get().attempts == 0
+        go_on.set()
+        wait_until(lambda: states() == [("done", 1)] * 2, "both are handled")
+
+
+@pytest.mark.usefixtures("large_claims")
+def test_a_stop_finishes_the_current_delivery_and_leaves_the_others_untouched():
+    @consumer("order.#", name="ledger")
+    def stop_and_book(message):
+        wait_until(lambda: command, "the test knows the command")
+        command.stop.set()
+        book(message)
+
+    command = None
+    send(1, 2, 3)
+    fan_out()
+    with running() as command:
+        command.result()
+    assert states() == [("done", 1), ("pending", 0), ("pending", 0)]
+    assert Delivery.objects.filter(started_at=None, lease_token=None, is_running=False).count() == 2
+
+
+def test_the_process_ends_after_max_messages():
+    consumer("order.#", name="ledger")(book)
+    consumer("order.#", name="mail")(print)
+    send(1, 2, 3)
+    with running("--relay", "--consumers", "ledger", "--max-messages", "2") as command:
+        command.result()
+    assert booked() == [1, 2]
+    assert states("mail") == [("pending", 0)] * 3
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_commit_wakes_the_worker(outbox_settings):
+    outbox_settings(POLL_INTERVAL=(10 * PATIENCE, 10 * PATIENCE))
+    consumer("order.#", name="ledger")(book)
+    with running("--relay", "--concurrency", "2"):
+        for count in (1, 2, 3):
+            send(count)
+            wait_until(lambda: len(booked()) == count, "the handler has run")  # noqa: B023 - called at once
+
+
+@on_servers
+@pytest.mark.usefixtures("large_claims")
+def test_a_claimed_delivery_that_a_request_has_locked_waits_without_delaying_others():
+    def keep_waiting():
+        with transaction.atomic():
+            send(9, key=Unique("k"))
+            locked.set()
+            wait_for(commit, "the test lets it commit")
+
+    @consumer("order.#", name="ledger")
+    def handle(message):
+        if message.payload["n"] == 1:
+            requests.append(elsewhere(keep_waiting))
+            wait_for(locked, "the next delivery is locked")
+        book(message)
+
+    locked, commit, requests = threading.Event(), threading.Event(), []
+    send(1)
+    send(2, key=Unique("k"))
+    send(3)
+    fan_out()
+    with running():
+        wait_until(lambda: booked() == [1, 3], "the others have run")
+        commit.set()
+        wait_until(lambda: booked() == [1, 3, 2], "the kept one has run")
+    requests[0].result()
+    assert states() == [("done", 1)] * 3
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_an_outage_of_a_consumers_own_database_counts_no_attempt_and_delays_nobody(monkeypatch):
+    connections["sqlite"].close()
+    monkeypatch.setitem(connections["sqlite"].settings_dict, "NAME", "/no/such/folder/db.sqlite3")
+    consumer("order.#", name="elsewhere", database="sqlite")(print)
+    consumer("order.#", name="ledger")(book)
+    send(1, 2)
+    consume()
+    assert booked() == [1, 2]
+    assert {status for status, _ in states("elsewhere")} == {"pending"}
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_consumer_in_another_database_is_settled_after_its_commit():
+    consumer("order.#", name="ledger", database="sqlite")(lambda message: None)
+    send(1)
+    consume()
+    assert ProcessedMessage.objects.using("sqlite").all().delete()[0] == 1
+    assert states() == [("done", 1)]
+
+
+@on_servers
+@pytest.mark.usefixtures("large_claims")
+def test_the_worker_waits_out_an_outage_and_counts_no_attempt(outbox_settings):
+    outbox_settings(BREAKER_CAP=0.05)
+    direct, cuts = dict(connection.settings_dict), []
+
+    @consumer("order.#", name="ledger")
+    def handle(message):
+        if message.payload["n"] == 2 and not cuts:
+            cuts.append(proxy.cut())
+        book(message)
+
+    send(1, 2, 3)
+    fan_out()
+    with TcpProxy(direct["HOST"], int(direct["PORT"])) as proxy:
+        connections.settings["default"] = {**direct, "HOST": "127.0.0.1", "PORT": proxy.port}
+        proxy.refuse()
+        try:
+            with running():
+                proxy.accept()
+                wait_until(lambda: len(booked()) == 3, "the first three are handled")
+                proxy.cut()
+                send(4)
+                Relay().drain()
+                wait_until(lambda: Delivery.objects.done().count() == 4, "the last one is handled")
+        finally:
+            point_default_at("default", direct)
+    assert sorted(booked()) == [1, 2, 3, 4]
+    assert states() == [("done", 1)] * 4
+
+
+def declare_killer(batch):
+    @consumer("order.#", name="ledger", max_attempts=2, batch=batch)
+    def handle(received):
+        for message in received if batch else [received]:
+            book(message)
+            if message.payload["n"] == 2:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+
+def work_until_killed(say, batch):
+    settings.OUTBOX = SETTINGS
+    Pace.rows = 10
+    declare_killer(int(batch) or None)
+    consume()
+
+
+@pytest.mark.parametrize(
+    ("batch", "crashes"), [(0, 2), pytest.param(10, 3, marks=pytest.mark.thorough)]
+)
+def test_a_handler_that_kills_its_process_uses_up_only_its_own_attempts(batch, crashes):
+    declare_killer(batch or None)
+    send(1, 2, 3, 4)
+    fan_out()
+    for _ in range(crashes):
+        with Child(work_until_killed, str(batch)) as child:
+            assert child.wait() == -signal.SIGKILL
+        Delivery.objects.open().update(lease_expires_at=DatabaseNow() - timedelta(seconds=1))
+    assert booked() == [1, 3, 4]
+    consume()
+    assert states() == [("done", 1), ("dead", 2), ("done", 1), ("done", 1)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        (["--consumers", "legder"], "legder"),
+        (["--concurrency", "0"], "--concurrency"),
+        (["--tasks"], "TASKS"),
+        (["--queue", "q", "--publisher", "default"], "--queue"),
+        (["--queue", "q", "--no-tasks"], "--no-tasks"),
+    ],
+)
+def test_wrong_options_are_refused(arguments, named):
+    consumer("order.#", name="ledger")(book)
+    with pytest.raises(CommandError, match=named):
+        call_command("outbox_consume", "--once", *arguments, stderr=StringIO())
