@@ -178,7 +178,10 @@ class PostgreSQLListener(WorkListener):
                     self._read()
             except (DatabaseError, InterfaceError) as error:
                 self._lose(error)
-        return self._heard
+        heard = self._heard
+        # Without announcements, a caller need not call prepare() before every wait.
+        self._heard = heard and self._announces
+        return heard
 
     def _readable(self, seconds: float, wake_fd: int | None) -> set[int]:
         """Wait up to ``seconds``, and return the file descriptors that have become readable."""

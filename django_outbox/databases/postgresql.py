@@ -51,6 +51,7 @@ from django_outbox.routing import Kind
 
 if TYPE_CHECKING:
     from django.db.backends.postgresql.base import DatabaseWrapper
+from django_outbox.exceptions import MessageInProgress
 
 logger = logging.getLogger("django_outbox.databases.postgresql")
 

@@ -106,6 +106,8 @@ class Dispatcher:
         self._interval = self._shortest
         self._listener: WorkListener | None = None
         self._is_listening = False
+        self._checked = 0.0
+        """When the listener's connection was last opened or tested."""
         self._bell: tuple[socket.socket, socket.socket] | None = None
         """Wakes the thread that waits. It is created, like the listener, by the first wait."""
 
@@ -172,12 +174,14 @@ class Dispatcher:
                 select([bell], [], [], seconds)
             else:
                 is_woken = self._listener.wait(seconds, bell.fileno())
+        is_notified = is_woken
         with suppress(BlockingIOError):
             is_woken |= bool(bell.recv(4096))
         if not is_woken and monotonic() < self._look_at:
             return False
-        if self._listener is not None and not self._is_listening:
-            self._is_listening = self._listener.prepare()
+        is_checked = self._is_listening and (is_notified or now < self._checked + self._longest)
+        if self._listener is not None and not is_checked:
+            self._is_listening, self._checked = self._listener.prepare(), now
         return True
 
     def _claim(self, limit: int, names: Sequence[str]) -> Claim | None:

@@ -5,6 +5,7 @@ import signal
 import threading
 from datetime import timedelta
 from io import StringIO
+from queue import SimpleQueue
 
 import pytest
 from django.conf import settings
@@ -17,6 +18,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries import source, workers
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
+from django_outbox.deliveries.vendors import PostgreSQLStore
 from django_outbox.models import Delivery, ProcessedMessage
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE, point_default_at
@@ -114,14 +116,14 @@ def test_a_slow_handler_keeps_its_lease_and_releases_what_waits_behind_it(
 def test_a_stop_finishes_the_current_delivery_and_leaves_the_others_untouched():
     @consumer("order.#", name="ledger")
     def stop_and_book(message):
-        wait_until(lambda: command, "the test knows the command")
-        command.stop.set()
+        stops.get(timeout=PATIENCE).set()
         book(message)
 
-    command = None
+    stops = SimpleQueue()
     send(1, 2, 3)
     fan_out()
     with running() as command:
+        stops.put(command.stop)
         command.result()
     assert states() == [("done", 1), ("pending", 0), ("pending", 0)]
     assert Delivery.objects.filter(started_at=None, lease_token=None, is_running=False).count() == 2
@@ -138,13 +140,20 @@ def test_the_process_ends_after_max_messages():
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
-def test_a_commit_wakes_the_worker(outbox_settings):
+def test_a_commit_wakes_the_worker_which_otherwise_sleeps(outbox_settings, monkeypatch):
+    def counted(store, *arguments, survey=PostgreSQLStore.survey):
+        surveys.append(1)
+        return survey(store, *arguments)
+
+    surveys = []
+    monkeypatch.setattr(PostgreSQLStore, "survey", counted)
     outbox_settings(POLL_INTERVAL=(10 * PATIENCE, 10 * PATIENCE))
     consumer("order.#", name="ledger")(book)
     with running("--relay", "--concurrency", "2"):
         for count in (1, 2, 3):
             send(count)
             wait_until(lambda: len(booked()) == count, "the handler has run")  # noqa: B023 - called at once
+    assert len(surveys) <= 20
 
 
 @on_servers
@@ -200,7 +209,7 @@ def test_a_consumer_in_another_database_is_settled_after_its_commit():
 @on_servers
 @pytest.mark.usefixtures("large_claims")
 def test_the_worker_waits_out_an_outage_and_counts_no_attempt(outbox_settings):
-    outbox_settings(BREAKER_CAP=0.05)
+    outbox_settings(BREAKER_CAP=0.05, CONSUMERS={"BACKOFF_BASE": 0.01, "BACKOFF_CAP": 0.05})
     direct, cuts = dict(connection.settings_dict), []
 
     @consumer("order.#", name="ledger")

@@ -70,7 +70,7 @@ def create_schemas():
     run("check", "--database", "default")
 
 
-def events():
+def events(relay=relay):
     same = {"message_id": uuid4(), "aggregate": ("order", 7), "sequence": 1}
     for name in NAMES:
         with tenant(name), transaction.atomic(using=outbox_alias()):
@@ -82,7 +82,7 @@ def events():
         assert take_notes(name) == [name]
 
 
-def tasks():
+def tasks(relay=relay):
     if django.VERSION < (6, 0):
         return
     from django.tasks.exceptions import TaskResultDoesNotExist
@@ -99,6 +99,29 @@ def tasks():
             assert note.get_result(results[name]).return_value == name
     with tenant("beta"), pytest.raises(TaskResultDoesNotExist):
         note.get_result(results["acme"])
+
+
+def database_transport():
+    """Consumers, tasks and their threads run in each message's tenant."""
+    backend = {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}
+    consume = ("outbox_consume", "--relay", "--once", "--concurrency", "2")
+    if "acme" in connections:
+        commands = [(*consume, "--database", name) for name in NAMES]
+    elif "django_outbox" in settings.SHARED_APPS:
+        commands = [consume]
+    else:
+        commands = [("outbox_tenant", "--all", *consume)]
+    with override_settings(OUTBOX={**getattr(settings, "OUTBOX", {}), "PUBLISHERS": backend}):
+        for check in (events, tasks):
+            check(lambda: [run(*each) for each in commands])
+        for name in NAMES:
+            with tenant(name):
+                assert Delivery.objects.done().exists()
+                assert not Delivery.objects.open().exists()
+    for name in NAMES:
+        with tenant(name):
+            for model in (Delivery, OutboxMessage, apps.get_model("django_outbox", "TaskRun")):
+                model.objects.all().delete()
 
 
 def one_worker():
