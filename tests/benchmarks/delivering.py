@@ -8,9 +8,9 @@ import time
 from importlib import import_module
 from io import StringIO
 
-from django.conf import settings
 from django.core.management import call_command
 from django.db import connection
+from django.test import override_settings
 
 from django_outbox.consumers import consumer
 from tests.support.children import Say
@@ -38,7 +38,7 @@ def declare(way: str, say: Say = print) -> None:
 
 def command(say: Say, outbox: str, way: str, *arguments: str) -> None:
     """Run a command. If it ends by itself, say the process's largest size in MiB."""
-    settings.OUTBOX = json.loads(outbox)
+    override_settings(OUTBOX=json.loads(outbox)).enable()
     declare(way, say)
     if way == "tasks":
         import_module("tests.benchmarks.delivered_tasks")

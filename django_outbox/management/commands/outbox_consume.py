@@ -14,7 +14,7 @@ from django.db import connections
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.deliveries.destinations import database_publishers, delivering_publishers
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, database_publishers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import (
     Runner,
@@ -23,6 +23,7 @@ from django_outbox.deliveries.runners import (
     run_together,
 )
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, delivering_publishers
 from django_outbox.logs import messages_in_words
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.process import (
@@ -181,16 +182,19 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
             "--tasks and --no-tasks apply only to the database transport. With a broker, select"
             " the work with --queue and --consumers."
         )
-    workers = [
-        receiver_for(
-            options["queue"] or [],
-            names,
-            options["prefetch"],
-            publisher=options["publisher"],
-            on_turn=on_turn,
-        )
-        for _ in range(options["concurrency"])
-    ]
+    queues, publisher = options["queue"] or [], options["publisher"]
+    try:
+        workers = [
+            receiver_for(queues, names, options["prefetch"], publisher=publisher, on_turn=on_turn)
+            for _ in range(options["concurrency"])
+        ]
+    except ImproperlyConfiguredOutbox as error:
+        if queues or publisher:
+            raise
+        raise CommandError(
+            f"To run consumers without a broker, add a publisher with the backend {DATABASE_PUBLISHER!r} to"
+            f" OUTBOX['PUBLISHERS']. To receive from a broker, pass --queue. {error}"
+        ) from error
     return Workers(workers, options["max_messages"])
 
 

@@ -8,9 +8,9 @@ from io import StringIO
 from queue import SimpleQueue
 
 import pytest
-from django.conf import settings
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
+from django.test import override_settings
 
 from django_outbox import Unique
 from django_outbox.consumers import consumer
@@ -247,7 +247,7 @@ def declare_killer(batch):
 
 
 def work_until_killed(say, batch):
-    settings.OUTBOX = SETTINGS
+    override_settings(OUTBOX=SETTINGS).enable()
     Pace.rows = 10
     declare_killer(int(batch) or None)
     consume()
