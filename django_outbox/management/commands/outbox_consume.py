@@ -14,7 +14,11 @@ from django.db import connections
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, database_publishers
+from django_outbox.deliveries.destinations import (
+    DATABASE_PUBLISHER,
+    database_publishers,
+    delivering_publishers,
+)
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import (
     Runner,
@@ -23,7 +27,7 @@ from django_outbox.deliveries.runners import (
     run_together,
 )
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, delivering_publishers
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import messages_in_words
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.process import (
