@@ -24,8 +24,8 @@ CHUNK = 1_000
 #: The maximum number of characters of a discard reason that are stored in ``last_error``.
 REASON_LENGTH = 500
 
-#: A postponed message without an aggregate has no attempts. Unlike a scheduled message, it has a cause.
-_POSTPONED = Q(~Q(last_cause=""), status=Status.PENDING, attempts=0, available_at__gt=DatabaseNow())
+#: A postponed message without an aggregate has no attempts. Unlike a scheduled message, it has been claimed.
+_POSTPONED = Q(~Q(leased_by=""), status=Status.PENDING, attempts=0, available_at__gt=DatabaseNow())
 
 #: The messages that an operation is applied to.
 Messages: TypeAlias = OutboxMessageQuerySet | Search

@@ -244,7 +244,9 @@ class Selection:
         if Status.PUBLISHED in statuses:
             return []
         # A postponed message may have no attempts. It is then among those that are not due yet.
-        later = replace(self, state=MessageState.SCHEDULED)._pending(messages)
+        # The ranges must not overlap, or a search would find a message twice.
+        not_due = messages.pending().filter(attempts=0, available_at__gt=DatabaseNow())
+        later = IndexRows(not_due, MessageState.READY.index_order, is_by_id=False)
         return [later] * (is_tried and Status.PENDING in statuses) + [
             self._pending(messages, is_tried=is_tried)
             if status is Status.PENDING
