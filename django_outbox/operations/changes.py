@@ -17,7 +17,7 @@ from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.models import OutboxMessageQuerySet, Status
 from django_outbox.operations.search import Search
 from django_outbox.operations.selection import Selection, every_message
-from django_outbox.routing import CELERY_TASKS, EVENT_KINDS, Kind
+from django_outbox.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 
 #: The number of rows changed per transaction. It is small because relays wait for each transaction.
 CHUNK = 1_000
@@ -221,17 +221,20 @@ class Action:
     def takes_from(self, selection: Selection) -> Q:
         """Return the condition for the messages of this selection that the action changes.
 
-        If the action would run Celery tasks again, task messages are included only if the selection
-        filters by message id, correlation id or topic.
+        A replay includes Celery tasks and incoming webhooks only if the selection names them by message
+        id, correlation id or topic. It includes e-mail only by message id or topic.
         """
-        names_calls = (
-            selection.message_ids
-            or selection.correlation_id
-            or any(pattern.startswith(f"{CELERY_TASKS}.") for pattern in selection.topics)
-        )
-        if self.reruns_tasks and not names_calls:
-            return self.takes & Q(kind__in=EVENT_KINDS)
-        return self.takes
+        if not self.reruns_tasks or selection.message_ids:
+            return self.takes
+        named = {pattern.partition(".")[0] for pattern in selection.topics}
+        kinds = list(EVENT_KINDS)
+        if CELERY_TASKS in named or selection.correlation_id:
+            kinds.append(Kind.CELERY_TASK)
+        if INCOMING_WEBHOOKS in named or selection.correlation_id:
+            kinds.append(Kind.INCOMING_WEBHOOK)
+        if MAIL in named:
+            kinds.append(Kind.MAIL)
+        return self.takes & Q(kind__in=kinds)
 
     def apply(
         self, messages: Messages, *, reason: str = "", progress: Progress | None = None

@@ -20,7 +20,7 @@ from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.publishers.broker import Bindings, Broker
 from django_outbox.publishers.registry import all_brokers, broker_of
-from django_outbox.routing import covers, matches, overlap
+from django_outbox.routing import DOCUMENT_PREFIXES, EVENT_KINDS, covers, matches, overlap
 
 
 class Gap(Enum):
@@ -150,10 +150,13 @@ def _of_consumer(
     local = [
         route.pattern
         for route in settings.routes.routes
+        if route.kind in EVENT_KINDS
         for alias in route.publishers
         if settings.publishers[alias].backend in (LOCAL_PUBLISHER, DATABASE_PUBLISHER)
     ]
     for pattern in consumer.patterns:
+        if pattern.startswith(DOCUMENT_PREFIXES):
+            continue  # Incoming webhooks have neither a queue nor an event type.
         if not any(overlap(pattern, each) for each in (*bound, *local)):
             yield DeadEnd(
                 Gap.QUEUE_OF_CONSUMER,

@@ -13,9 +13,11 @@ from django.core.management import call_command
 from django.db import OperationalError, connection, connections, transaction
 from django.test import AsyncClient, Client, RequestFactory, override_settings
 from django.utils import timezone
+from prometheus_client import CollectorRegistry
 
 from django_outbox import conf, enqueue
 from django_outbox.consumers import consumer
+from django_outbox.contrib.prometheus import ProcessMetrics
 from django_outbox.exceptions import NoRoute
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations.prune import prune
@@ -213,12 +215,37 @@ def test_an_outage_gets_503_even_with_atomic_requests(client, monkeypatch):
     assert outcomes == [("stripe", each) for each in ("unavailable", "bad_signature", "stored")]
 
 
+def test_requests_are_counted_by_outcome(client, configure):
+    registry = CollectorRegistry()
+    metrics = ProcessMetrics(registry)
+    metrics.connect()
+    configure(MAX_BYTES=1)
+    try:
+        post_webhook(client, "/stripe/", "a")
+        labels = {"sender": "stripe", "outcome": "too_large"}
+        assert registry.get_sample_value("django_outbox_webhooks_received_total", labels) == 1
+    finally:
+        metrics.disconnect()
+
+
 def test_it_works_under_asgi(client):
     async def post():
         return await post_webhook(AsyncClient(enforce_csrf_checks=True), "/standard/", "a")
 
     assert async_to_sync(post)().status_code == 200
     assert rows.count() == 1
+
+
+def test_a_new_consumer_can_be_given_earlier_webhooks(client):
+    post_webhook(client, "/stripe/", "a", event_id="1")
+    run("outbox_relay", "--once")
+    seen = []
+    consumer("incoming-webhook.stripe.a", name="late")(
+        lambda message: seen.append(message.event_id)
+    )
+    run("outbox_replay", "--topic", "incoming-webhook.stripe.#", "--consumer", "late")
+    work()
+    assert seen == ["1"]
 
 
 def test_ids_outlive_their_messages_and_are_then_pruned(client):

@@ -14,6 +14,7 @@ from django.conf import settings as django_settings
 from django.contrib.auth.models import User
 from django.core import mail
 from django.core.mail import EmailMessage, EmailMultiAlternatives, send_mail, send_mass_mail
+from django.core.mail.backends.base import BaseEmailBackend
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, transaction
 from django.test import Client, override_settings
@@ -22,6 +23,8 @@ from django.utils.log import AdminEmailHandler
 from django.utils.translation import gettext_lazy
 
 from django_outbox import conf, enqueue
+from django_outbox.admin.payload import revealed_html
+from django_outbox.context import context
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge, NoRoute
 from django_outbox.mail import EmailBackend
 from django_outbox.models import OutboxMessage
@@ -222,6 +225,32 @@ def test_an_unavailable_server_counts_no_attempt(smtp, answer):
     assert relay().published == 1
 
 
+class ServiceBackend(BaseEmailBackend):
+    """Behaves like the backend of a mail service, which wraps the errors of its HTTP client."""
+
+    cause = None
+
+    def send_messages(self, messages):
+        if self.cause is None:
+            return 0
+        raise RuntimeError(ADA) from self.cause
+
+
+@pytest.mark.parametrize(
+    ("cause", "attempts"), [(ConnectionRefusedError(), 0), (TimeoutError(), 1), (None, 1)]
+)
+def test_another_backend_is_retried_and_has_outages(
+    database, settings, outbox_settings, monkeypatch, cause, attempts
+):
+    settings.EMAIL_BACKEND = OUTBOX_BACKEND
+    outbox_settings(MAIL={"BACKEND": f"{__name__}.ServiceBackend"})
+    monkeypatch.setattr(ServiceBackend, "cause", cause)
+    send()
+    relay()
+    assert (rows.get().status, rows.get().attempts) == ("pending", attempts)
+    assert ADA not in rows.get().last_error
+
+
 def test_refused_recipients_never_cause_a_second_mail_to_the_others(smtp):
     smtp.recipient_answers = {BOB: "450 4.2.0", EVE: "550 5.1.1"}
     EmailMessage("Hi", "Text", to=[ADA, BOB], bcc=[EVE]).send()
@@ -262,6 +291,20 @@ def test_no_route_for_events_gets_mail(smtp, outbox_settings):
     outbox_settings(ROUTES=[("#", {"published_by": "debezium"})])
     send()
     assert [(row.kind, row.status) for row in rows.all()] == [("mail", "pending")] * 2
+
+
+def test_a_replay_sends_mail_again_only_if_it_names_mail(smtp):
+    with context(correlation_id="request-1"):
+        send()
+    for option, value in (
+        ("--topic", "#"),
+        ("--correlation-id", "request-1"),
+        ("--topic", "django-mail.#"),
+    ):
+        relay()
+        assert len(smtp.accepted) == 1
+        call_command("outbox_replay", option, value, stdout=io.StringIO())
+    assert relay().published == 1
 
 
 def test_mail_has_its_own_size_limit(smtp, outbox_settings):
@@ -353,6 +396,7 @@ def test_the_admin_shows_no_content(smtp, settings, has_keyring):
         html = client.get(url, follow=True).content.decode()
         assert "django-mail.default" in html
         assert not any(secret in html for secret in (ADA, "diagnosis", "Lovelace"))
+    assert ADA in revealed_html("django-mail.default", rows.get().payload, rows.get().message_id)
     assert relay().published == 1
 
 
