@@ -358,6 +358,8 @@ def _run(message: Message, run: TaskRun) -> Processed:
     if is_finished:
         _send_task_finished(message, run)
     if error is not None:
+        if is_about_erased(error):
+            return Processed.ERASED
         raise error
     return Processed.HANDLED if is_finished else Processed.DUPLICATE
 

@@ -48,7 +48,7 @@ class EncryptionConfig(AppConfig):
         overwrites.install()
         ordering.install()
         rest_framework.install()
-        pre_save.connect(erasure.keep_erased, sender=self.get_model("SubjectKey"))
+        pre_save.connect(erasure.keep_erasures, sender=self.get_model("SubjectKey"))
         post_migrate.connect(
             fingerprints.record_after_migrate,
             sender=self,

@@ -216,10 +216,18 @@ class SubjectSecret(NamedTuple):
 
 
 @lru_cache(maxsize=_CACHED_CIPHERS)
-def _subject_format(context: str) -> tuple[bytes, bytes, bytes]:
-    """Return the input of HKDF-Expand, and the authenticated data before and after the header."""
+def _subject_format(context: str, has_tag: bool) -> tuple[bytes, bytes, bytes]:
+    """Return the input of HKDF-Expand, and the authenticated data before and after the header.
+
+    With ``has_tag``, the data ends where the length of the tag begins.
+    """
     blank = b"?" * (len(SUBJECT_PREFIX) + KEY_ID_LENGTH + 1)
-    before, _, after = format_pae("field", blank, context).partition(blank)
+    data = (
+        format_pae("field", blank, context, b"")[:-8]
+        if has_tag
+        else format_pae("field", blank, context)
+    )
+    before, _, after = data.partition(blank)
     return format_pae("field", context) + b"\x01", before, after
 
 
@@ -227,11 +235,11 @@ def _subject_cipher(
     secret: bytes, header: str, context: str, tag: str | None
 ) -> tuple[AESGCM, bytes]:
     __traceback_hide__ = True
-    info, before, after = _subject_format(context)
-    if tag is None:
-        data = before + header.encode() + after
-    else:
-        data = format_pae("field", header, context, tag)
+    info, before, after = _subject_format(context, tag is not None)
+    data = before + header.encode() + after
+    if tag is not None:
+        encoded = tag.encode()
+        data += struct.pack("<Q", len(encoded)) + encoded
     return AESGCM(hmac.digest(secret, info, "sha256")), data
 
 

@@ -259,12 +259,21 @@ def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
     return report
 
 
-def keep_erased(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> None:
-    """Keep an old fixture from restoring an erased key. This is a ``pre_save`` receiver."""
-    if raw and instance.wrapped:
-        for row in key_rows(using).filter(pk=instance.pk, wrapped=""):
-            instance.wrapped, instance.erased_at = "", row.erased_at
-            instance.wrapped_by = row.wrapped_by
+def keep_erasures(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> None:
+    """Let an erasure win when ``loaddata`` replaces a key. This is a ``pre_save`` receiver.
+
+    An older fixture must not restore an erased key. A newer fixture erases the person completely,
+    because ``outbox_erase --again`` would afterwards see nothing left to do.
+    """
+    stored = key_rows(using).filter(pk=instance.pk).first() if raw else None
+    if stored is None or bool(stored.wrapped) == bool(instance.wrapped):
+        return
+    if instance.wrapped:
+        instance.wrapped, instance.erased_at = "", stored.erased_at
+        instance.wrapped_by = stored.wrapped_by
+    elif subject_keys.database_problem(using) is None:
+        with journal.in_tenant_if_known(instance.tenant):
+            _apply(instance, dry_run=False)
 
 
 # Export.

@@ -17,6 +17,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.erasure import Erasure, erase
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.locations import all_rows
 from django_outbox.encryption.subject_fields import subject_fields_of
 from django_outbox.encryption.subject_keys import keys_alias
 from django_outbox.encryption.subjects import Subject
@@ -91,7 +92,7 @@ class EraseMixin:
                 reports = [erase(each, dry_run=not is_confirmed) for each in persons]
                 if is_confirmed:
                     # The rows are read again, so that the log gets no value from before.
-                    rows = QuerySet(self.model, using=keys_alias()).filter(pk__in=list(subjects))
+                    rows = all_rows(self.model, keys_alias()).filter(pk__in=list(subjects))
                     for row in rows:
                         self.log_change(request, row, f"Erased {subjects[row.pk]}.")
         except EncryptionError as error:

@@ -102,6 +102,8 @@ class EncryptedField(models.Field):
     default_error_messages = {"invalid_choice": _("The value is not a valid choice.")}
     #: Whether a blind index over values of this type makes sense.
     can_be_indexed = True
+    #: Naming a subject changes no column, so its migration runs no SQL.
+    non_db_attrs = (*models.Field.non_db_attrs, "subject")
     descriptor_class = overwrites.EncryptedAttribute
     #: If this field is a copy in a history table, the context of the field that it was copied from.
     original_context: str | None = None
@@ -255,12 +257,10 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         opener: Any = open_stored
         key: Any = ring
-        if crypto.SUBJECT_PREFIX in raw and (key_id := crypto.subject_key_id(raw)):
-            opener = crypto.open_for_subject
-            if wrapped is None:
-                key = subject_keys.secret_by_id(key_id, using)
-            else:
-                key = subject_keys.unwrap(key_id, wrapped)
+        if wrapped is not None:
+            opener, key = crypto.open_for_subject, subject_keys.unwrap(wrapped)
+        elif crypto.SUBJECT_PREFIX in raw and (key_id := crypto.subject_key_id(raw)):
+            opener, key = crypto.open_for_subject, subject_keys.secret_by_id(key_id, using)
         elif raw == crypto.ERASED:
             raise SubjectErased("the value has been erased.")
         try:

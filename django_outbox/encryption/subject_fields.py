@@ -149,6 +149,7 @@ def raw_owner(field: Any, value: Any) -> Model | None:
 
 def is_for_erased(field: Any, value: Any, identifier: Any) -> bool:
     """Return whether saving the value would fail because the person with this id is erased."""
+    __traceback_hide__ = True
     if not needs_key(value) or is_empty(value):
         return False
     try:
@@ -160,6 +161,7 @@ def is_for_erased(field: Any, value: Any, identifier: Any) -> bool:
 
 def validate(field: Any, value: Any, instance: Model) -> None:
     """Raise ``ValidationError`` if the value cannot be saved because its person is erased."""
+    __traceback_hide__ = True
     if is_for_erased(field, value, getattr(instance, subject_column(field).attname)):
         raise ValidationError(ERASED_REFUSED, code="erased")
 

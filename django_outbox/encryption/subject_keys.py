@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cache, partial
 from typing import Any
 
 from django.db import connections, router
@@ -106,19 +107,30 @@ def forget_last_key() -> None:
 conf.on_change.append(forget_last_key)
 
 
-def unwrap(key_id: str, wrapped: str) -> SubjectSecret:
-    """Decrypt a person's key. Raise ``SubjectErased`` if the wrapped text is empty."""
+def unwrap(wrapped: str) -> SubjectSecret:
+    """Decrypt a person's key, or raise ``SubjectErased`` if the wrapped text is empty.
+
+    The id of the result comes from the wrapped text. If that was copied from another row, the key
+    has that row's id and decrypts none of this person's values.
+    """
     __traceback_hide__ = True
     if not wrapped:
-        raise SubjectErased("the person has been erased.", kid=key_id)
+        raise SubjectErased("the person has been erased.")
     ring, last = conf.keyring(conf.SUBJECTS), _last[0]
-    if last is not None and last[0] == wrapped and last[1] is ring and last[2].key_id == key_id:
+    if last is not None and last[0] == wrapped and last[1] is ring:
         return last[2]
-    if not wrapped.startswith(key_id):
-        raise DecryptionFailed("the person's key was copied from another row.", kid=key_id)
-    key = SubjectSecret(key_id, crypto.open_stored(wrapped, ring, WRAPPING_CONTEXT))
+    secret = crypto.open_stored(wrapped, ring, WRAPPING_CONTEXT)
+    key = SubjectSecret(wrapped[: crypto.KEY_ID_LENGTH], secret)
     _last[0] = wrapped, ring, key
     return key
+
+
+def secret_of(row: SubjectKey) -> SubjectSecret:
+    """Decrypt the key of a row, and verify that it was made for this row and person."""
+    __traceback_hide__ = True
+    if row.wrapped and not row.wrapped.startswith(f"{row.id}:{row.digest}"):
+        raise DecryptionFailed("the person's key was copied from another row.", kid=row.id)
+    return unwrap(row.wrapped)
 
 
 def secret_by_id(key_id: str, using: str | None = None) -> SubjectSecret:
@@ -128,8 +140,12 @@ def secret_by_id(key_id: str, using: str | None = None) -> SubjectSecret:
     :raises UnknownKey: If the table has no such key.
     """
     __traceback_hide__ = True
+    return unwrap(_wrapped_by_id(key_id, using))
+
+
+def _wrapped_by_id(key_id: str, using: str | None) -> str:
     for wrapped in key_rows(using).filter(pk=key_id).values_list("wrapped", flat=True):
-        return unwrap(key_id, wrapped)
+        return wrapped
     raise UnknownKey(
         "is a person's key that is missing from the table of SubjectKey. Load the dump of that"
         " table, or activate the person's tenant.",
@@ -145,18 +161,8 @@ def secret_reader(using: str | None = None) -> Callable[[str], bytes] | None:
     """
     if not is_configured():
         return None
-    known: dict[str, bytes | None] = {}
-
-    def read(key_id: str) -> bytes:
-        __traceback_hide__ = True
-        if key_id not in known:
-            try:
-                known[key_id] = secret_by_id(key_id, using).secret
-            except SubjectErased:
-                known[key_id] = None
-        return known[key_id] or unwrap(key_id, "").secret
-
-    return read
+    wrapped_by_id = cache(partial(_wrapped_by_id, using=using))
+    return lambda key_id: unwrap(wrapped_by_id(key_id)).secret
 
 
 def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:
@@ -190,21 +196,10 @@ def secrets_for_writing(
     """
     __traceback_hide__ = True
     refuse_database(using)
-    secrets: dict[Subject, SubjectSecret | None] = {}
-    for subject, row in rows_or_created(subjects, using).items():
-        if row.wrapped and not row.wrapped.startswith(f"{row.id}:{row.digest}"):
-            raise DecryptionFailed("the person's key belongs to another person.", kid=row.id)
-        secrets[subject] = unwrap(row.id, row.wrapped) if row.wrapped else None
-    return secrets
-
-
-def rows_or_created(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:
-    """Return the newest row of each person, and create a key for those who have none."""
-    found = current_rows(subjects, using)
-    missing = [subject for subject in subjects if subject not in found]
-    if missing:
-        found |= insert_or_read([with_new_key(new_row(each), using) for each in missing], using)
-    return found
+    rows = current_rows(subjects, using)
+    if missing := [subject for subject in subjects if subject not in rows]:
+        rows |= insert_or_read([with_new_key(new_row(each), using) for each in missing], using)
+    return {subject: secret_of(row) if row.wrapped else None for subject, row in rows.items()}
 
 
 def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectKey]:

@@ -156,7 +156,7 @@ class SubjectFieldSource(FieldSource):
         if task.dry_run:
             return raw
         if key is not None and value.target is None:
-            secret = subject_keys.unwrap(key.id, key.wrapped)
+            secret = subject_keys.secret_of(key)
         elif (secret := secrets[value.target]) is None:
             return crypto.ERASED
         tag = field.tag_for(plaintext, task.using)
@@ -247,9 +247,7 @@ def _has_journal() -> bool:
 
 def _rewrapped(row: SubjectKey, ring: Keyring, task: Task) -> Change:
     __traceback_hide__ = True
-    secret = subject_keys.unwrap(row.id, row.wrapped).secret
-    if not row.wrapped.startswith(f"{row.id}:{row.digest}"):
-        raise EncryptionError("the key belongs to another person than its row names.")
+    secret = subject_keys.secret_of(row).secret
     key = ring.primary if task.dry_run else fingerprints.verify_for_writing(ring, task.using)
     kept = [kid for kid in row.wrapped_by.split() if not _is_destroyed(ring, kid)]
     wrapped_by = " ".join(dict.fromkeys([*kept, key.kid]))

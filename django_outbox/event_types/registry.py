@@ -235,6 +235,7 @@ def _make(
         clear,
         wire,
         index_normalisers=normalisers,
+        subject=None,
         **pointers,
     )
 

@@ -56,13 +56,15 @@ _CHUNK = 200
 _UNREACHED = {
     "events without a subject": "Personal fields of event types that name no subject stay readable.",
     "events under a topic key": 'Events with encrypt_with="topic", and events from before their'
-    " subject was declared, stay readable with the topic's key in brokers, archives and backups.",
+    " subject was declared, stay readable with the topic's key in brokers, their dead letters,"
+    " archives and backups.",
     "other services": "Consumers and webhook endpoints keep what they have received.",
     "headers and ids": "Headers, aggregate ids, correlation ids and message keys are in plaintext.",
-    "mail": "E-mails in the outbox name no person. They stay until they are pruned, and dead ones"
+    "mail": "E-mails stay in the outbox until they are pruned, and dead ones"
     " until they are discarded.",
-    "incoming webhooks": "Their bodies name no person. They stay as long as e-mails do.",
-    "tasks": "The arguments and results of Celery tasks and Django tasks stay until they are pruned.",
+    "incoming webhooks": "Their bodies stay in the outbox until they are pruned or discarded.",
+    "tasks": "The arguments and results of Celery tasks and Django tasks stay in the outbox, in"
+    " brokers and in result stores until they are deleted there.",
     "stored errors": "Stored tracebacks and error texts of messages, deliveries, dead letters and"
     " tasks may quote values.",
     "stored responses": "Stored HTTP responses and the outcomes of once_outside() stay until they"
@@ -159,7 +161,9 @@ def _subject_of(message: OutboxMessage) -> Subject | None:
     declared = topic_subjects.get((message.topic, message.schema_version)) or next(
         (each for (topic, _), each in topic_subjects.items() if topic == message.topic), None
     )
-    return declared and declared.named(member_at(message.payload, declared.pointer))
+    if declared is None:
+        return None
+    return declared.named(member_at(message.payload, declared.pointer))
 
 
 def _scrub(message: OutboxMessage, using: str, *, dry_run: bool) -> bool:

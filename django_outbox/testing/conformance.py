@@ -12,6 +12,7 @@ from unittest import SkipTest, mock
 from django.db import connections
 
 from django_outbox.consumers.registry import Consumer
+from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.messages import Message
 from django_outbox.testing.scenario import TOPIC, Killed, Scenario, failing
@@ -157,6 +158,19 @@ class TransportConformance:
         self._consume(scenario, lambda: scenario.calls(message))
         self._expect_dead_letter(message, _REASON)
         _expect(scenario.effects(), [], "the effects")
+
+    def test_a_message_about_an_erased_person_is_acknowledged(self) -> None:
+        """``SubjectErased`` rolls the effect back, and causes no retry and no dead letter."""
+        scenario = self._scenario()
+        erased = scenario.message(failing(SubjectErased("the person has been erased.")))
+        last = scenario.message()
+        self.publish([erased, last])
+        self._consume(scenario, lambda: scenario.calls(erased) and scenario.has_returned(last))
+        later = scenario.message()
+        self._deliver(scenario, later)
+        _expect(scenario.attempts(erased), [1], "the attempts")
+        _expect(scenario.effects(), _ids(last, later), "the effects")
+        _expect(list(self.dead_letters()), [], "the dead letters")
 
     def test_a_postponed_message_waits_and_uses_no_attempt(self) -> None:
         """``PostponeMessage`` delays a message more often than it has attempts."""

@@ -1,6 +1,6 @@
 """What a key for each person costs, compared with the same model under a key of the keyring.
 
-    python -m tests.benchmarks.bench_erasure [--persons 20000] [--rounds 40]
+    python -m tests.benchmarks.bench_erasure [--persons 20000] [--rounds 300]
 
 ``TEST_DEFAULT_DATABASE`` chooses the database. The fastest time of each way is printed.
 """
@@ -23,7 +23,12 @@ from django.test.utils import (
     teardown_databases,
 )
 
-from django_outbox.encryption import EncryptedCharField, EncryptedDateField, EncryptedEmailField
+from django_outbox.encryption import (
+    BlindIndexField,
+    EncryptedCharField,
+    EncryptedDateField,
+    EncryptedEmailField,
+)
 from tests.integration.encryption.conftest import entry
 
 VALUES = {"name": "Ada Lovelace", "email": "ada@example.com", "born": date(1990, 5, 17)}
@@ -34,6 +39,7 @@ def model(name, **options):
         "uid": models.UUIDField(default=uuid4),
         "name": EncryptedCharField(max_length=100, **options),
         "email": EncryptedEmailField(**options),
+        "email_index": BlindIndexField("email"),
         "born": EncryptedDateField(**options),
     }
     meta = type("Meta", (), {"app_label": "benchmarks"})
@@ -61,7 +67,7 @@ def measure(persons, rounds):
     }
     for title, operation in operations.items():
         ways = {name: lambda k=kind, run=operation: run(k) for name, kind in kinds.items()}
-        times = fastest(ways, rounds, 3)
+        times = fastest(ways, rounds, 1)
         with CaptureQueriesContext(connection) as queries:
             ways["person"]()
         count = sum(not each["sql"].startswith(("BEGIN", "COMMIT")) for each in queries)
@@ -74,7 +80,7 @@ def measure(persons, rounds):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--persons", type=int, default=20_000)
-    parser.add_argument("--rounds", type=int, default=40)
+    parser.add_argument("--rounds", type=int, default=300)
     options = parser.parse_args()
     keyrings = {**settings.OUTBOX_ENCRYPTION["KEYRINGS"], "subjects": entry("s1")}
     made = setup_databases(

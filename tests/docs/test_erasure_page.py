@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry
 from tests.support import services
 from tests.support.small_project import SETTINGS, small_project
@@ -82,7 +83,7 @@ def test_the_examples_run_with_a_schema_for_each_tenant(tmp_path, database, keys
     tenancy = f"""
 DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
-SHARED_APPS = ["django_tenants", "customers", *{ours}]
+SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", "customers", *{ours}]
 TENANT_APPS = ["crm", *{[] if keys_are_shared else ours}]
 INSTALLED_APPS = [*SHARED_APPS, "crm"]
 TENANT_MODEL, TENANT_DOMAIN_MODEL = "customers.Client", "customers.Domain"
@@ -106,3 +107,29 @@ OUTBOX_TENANTS = "django_outbox.tenants.DjangoTenants"
         )
     assert "acme <erased>\nbeta 'bob@example.com'" in printed
     assert len(list(tmp_path.glob("journal/erasures/tenant-acme/*.json"))) == 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_a_subject_is_added_to_existing_data(tmp_path, database):
+    models = EXAMPLES["crm/models.py"]
+    flag = '    is_gift = EncryptedBooleanField(default=True, subject=("customer", "customer"))\n'
+    with small_project(tmp_path, database.connection.vendor, "crm") as project:
+        write_examples(project)
+        project.write("crm/models.py", re.sub(r"subject=\(.*?\)", "", models))
+        order = "from crm.models import *; Order.objects.create(customer=Customer.objects.get(), total=1)"
+        project.run("$ makemigrations crm", "$ migrate", CREATE, order)
+        imported = "from django_outbox.encryption import EncryptedBooleanField\n"
+        project.write("crm/models.py", imported + models + flag)
+        show = "from crm.models import *; print(Order.objects.values_list('customer__email', 'is_gift').get())"
+        printed = project.run(
+            "$ makemigrations crm",
+            "$ migrate",
+            "$ outbox_reencrypt",
+            "$ outbox_keys status",
+            show,
+            f"$ outbox_erase customer:{UID} --noinput",
+            show,
+        )
+    assert printed.count("with persons' keys 1") == 3
+    assert printed.index("('bob@example.com', True)") < printed.index("(<erased>, <erased>)")

@@ -16,6 +16,7 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks import enqueue_with_key
+from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, TaskRun
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
@@ -23,6 +24,7 @@ from tests.support.deliveries import SETTINGS, booked, consume, make_due, runnin
 from tests.support.threads import elsewhere, wait_until
 
 from . import tasks
+from .conftest import LOCAL
 from .tasks import FAILED, READY, RUNNING, SUCCESSFUL
 
 on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
@@ -35,6 +37,12 @@ def statuses(*ids):
     backend = statuses.get_backend()
     read = elsewhere(lambda: [backend.get_result(each) for each in (own, *ids)])
     return [(str(each.status), each.attempts) for each in read.result()]
+
+
+@task
+def store_for_erased():
+    tasks.book.call("ledger", 5)
+    raise SubjectErased("the person has been erased.")
 
 
 @pytest.fixture(autouse=True)
@@ -182,3 +190,13 @@ def test_a_relay_for_tasks_runs_the_deliveries_that_it_creates():
     with running("--tasks", command="outbox_relay"):
         tasks.book.enqueue("ledger", 2)
         wait_until(lambda: booked() == [1, 2], "the task has run")
+
+
+@pytest.mark.parametrize("publishers", [SETTINGS["PUBLISHERS"], LOCAL])
+def test_a_task_that_stores_data_for_an_erased_person_fails_once(publishers, outbox_settings):
+    outbox_settings(PUBLISHERS=publishers)
+    result = store_for_erased.enqueue()
+    Relay().drain() if publishers is LOCAL else consume()
+    assert (refreshed(result).status, result.attempts, booked()) == (FAILED, 1, [])
+    assert OutboxMessage.objects.get().status == "published"
+    assert not Delivery.objects.exclude(status="done").exists()

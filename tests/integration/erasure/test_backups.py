@@ -132,6 +132,7 @@ def test_after_the_wrapping_key_is_destroyed_a_dump_opens_only_for_the_other_per
         "<erased>",
         "'Bob'",
     ]
+    assert list(Patient.objects.filter(email_index=None)) == [ada]
 
     # Ignore the mark of the erasure, and try every remaining key on everything that was stored.
     remaining = [keyring(name) for name in ("default", "index", "subjects")]

@@ -75,11 +75,6 @@ def test_mongodb_is_refused(database, clinic_app, topics):
     assert ids(event_types.check_subjects()) == ["django_outbox.E150"]
 
 
-def test_the_erasure_event_needs_a_route(outbox_settings):
-    outbox_settings(ERASURE_TOPIC="privacy.erased", ROUTES=[("order.#", {})])
-    assert ids(event_types.check_subjects()) == ["django_outbox.E151"]
-
-
 @pytest.mark.parametrize(
     ("path", "name", "parameters"),
     [

@@ -5,6 +5,7 @@ from contextlib import suppress
 from uuid import uuid4
 
 import pytest
+from cryptography.fernet import Fernet
 from django.core.management import CommandError
 from django.db import transaction
 from django.db.models.functions import Now
@@ -21,6 +22,7 @@ from django_outbox.encryption import (
     keyring,
 )
 from django_outbox.encryption.crypto import seal
+from django_outbox.encryption.decryptors import EncryptedModelFields
 from django_outbox.encryption.exceptions import (
     EncryptionSettingsError,
     ErasureRefused,
@@ -241,6 +243,15 @@ def test_reencrypt_moves_older_values_and_cleans_up_after_a_race(rings):
     result = reencrypt(LeftoverSource(), Task(limit=1))
     assert (result.changed, result.left) == (len(rows), 0)
     assert not OutboxMessage.objects.exclude(index_tag="").exists()
+
+
+def test_a_value_of_another_library_moves_to_the_key_of_its_person(monkeypatch):
+    key, ada = Fernet.generate_key(), patient()
+    monkeypatch.setattr(Patient._meta.get_field("name"), "previously", (EncryptedModelFields(key),))
+    put_stored(ada, "name", Fernet(key).encrypt(b"Ada").decode())
+    assert Patient.objects.get().name == "Ada"
+    run("outbox_reencrypt", "clinic.patient.name", "--skip-checks")
+    assert (stored(ada, "name")[:5], Patient.objects.get().name) == ("ob1.s", "Ada")
 
 
 def test_the_other_keyrings_can_still_be_rotated(settings):

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from typing import Annotated, Literal, NamedTuple
@@ -10,7 +11,9 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+from django.core.management import CommandError
 from django.db import transaction
+from prometheus_client import CollectorRegistry
 from typing_extensions import TypedDict
 
 from django_outbox import Event, enqueue, enqueue_many
@@ -18,14 +21,17 @@ from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, Processed
 from django_outbox.consumers.registry import consumer_named
-from django_outbox.encryption import Erased
+from django_outbox.contrib import prometheus
+from django_outbox.deliveries import changes
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.encryption import Erased, erase
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.jwe import member_subject_key
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.event_types import InvalidEventType, event_type, upcasts
 from django_outbox.event_types.reading import read_message
-from django_outbox.exceptions import InvalidPayload
-from django_outbox.models import OutboxMessage, ProcessedMessage
+from django_outbox.exceptions import InvalidPayload, RejectMessage
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
 from django_outbox.validation import byte_length, write_json
 from tests.integration.erasure.conftest import (
     OWN,
@@ -42,6 +48,7 @@ from tests.integration.erasure.conftest import (
 )
 from tests.integration.erasure.models import Patient, Visit
 from tests.integration.erasure.test_fields import queries
+from tests.support import deliveries
 
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
 
@@ -156,6 +163,45 @@ def test_a_handler_that_stores_data_is_rolled_back_and_acknowledged(handler):
     assert deliver(consumer_named("clinic.store"), message) == ACKED_AS_ERASED
     assert (Patient.objects.get().ward, Visit.objects.count()) == ("", 0)
     assert deliver(consumer_named("clinic.store"), message) == Ack(Processed.DUPLICATE)
+
+
+def test_the_metrics_count_the_message_as_erased():
+    ada = patient()
+    message = received(admit(ada))
+    destroy_key(ada)
+    consumer(OWN, name="clinic.store")(store_name)
+    registry = CollectorRegistry()
+    prometheus.install(registry)
+    try:
+        deliver(consumer_named("clinic.store"), message)
+        labels = {"consumer": "clinic.store", "outcome": "erased"}
+        assert registry.get_sample_value("django_outbox_consumed_total", labels) == 1
+    finally:
+        prometheus.uninstall(registry)
+
+
+def test_a_dead_delivery_is_unreadable_when_it_is_requeued(outbox_settings):
+    outbox_settings(**deliveries.SETTINGS)
+    seen = []
+
+    @consumer(OWN, name="clinic.store", max_attempts=1)
+    def fail_once(message):
+        seen.append(repr(message.payload["name"]))
+        if len(seen) == 1:
+            raise RejectMessage("not now")
+        store_name(message)
+
+    store_consumers()
+    ada = patient()
+    admit(ada)
+    with suppress(CommandError):
+        deliveries.consume("--skip-checks")
+    assert deliveries.states("clinic.store") == [("dead", 1)]
+    erase(("patient", ada.uid))
+    changes.requeue(Delivery.objects.all())
+    deliveries.consume("--skip-checks")
+    assert seen == ["'Ada'", "<erased>"]
+    assert (deliveries.states("clinic.store")[0][0], Visit.objects.count()) == ("done", 0)
 
 
 def test_a_consumer_without_a_transaction_acknowledges_too():

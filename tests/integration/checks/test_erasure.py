@@ -1,0 +1,17 @@
+"""The checks of the erasure event."""
+
+from django.apps import apps
+
+from django_outbox.checks.event_types import check_subjects
+
+
+def test_the_erasure_event_needs_a_route(outbox_settings):
+    outbox_settings(ERASURE_TOPIC="privacy.erased", ROUTES=[("order.#", {})])
+    assert [each.id for each in check_subjects()] == ["django_outbox.E151"]
+
+
+def test_the_erasure_event_needs_the_encryption_app(outbox_settings, monkeypatch):
+    outbox_settings(ERASURE_TOPIC="privacy.erased")
+    assert list(check_subjects()) == []
+    monkeypatch.delitem(apps.app_configs, "django_outbox_encryption")
+    assert [each.id for each in check_subjects()] == ["django_outbox.E150"]
