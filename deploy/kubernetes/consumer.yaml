@@ -26,6 +26,7 @@ spec:
           image: registry.example.com/ledger:1.0
           args:
             - outbox_consume
+            # With the database transport, replace this line with --consumers=ledger, or remove it.
             - --queue=ledger
             - --liveness-file=/run/outbox/alive
             - --metrics-port=9300

@@ -98,12 +98,15 @@ def _main(work: str, *arguments: str) -> None:
     import django
 
     django.setup()
+    from django.core.signals import setting_changed
     from django.db import connections
 
     database: dict[str, Any] = json.loads(os.environ["CHILD_DATABASE"])
     connections["default"].close()
     del connections["default"]
     connections.settings["default"] = database
+    # The child may assign to settings.OUTBOX, which the apps have already read.
+    setting_changed.send(None, setting="OUTBOX", value=None, enter=False)
     module, name = work.split(":")
     getattr(import_module(module), name)(_say, *arguments)
 

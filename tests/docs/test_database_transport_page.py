@@ -1,0 +1,43 @@
+"""The examples on the page about the database transport, in a project of their own."""
+
+import re
+from pathlib import Path
+
+from tests.support.small_project import SETTINGS, small_project
+
+PAGE = (Path(__file__).parents[2] / "docs/howto/database-transport.md").read_text("utf-8")
+EXAMPLES = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
+MODELS = """
+from django.db import models
+
+class Note(models.Model):
+    text = models.TextField()
+"""
+ENQUEUE = """
+from django.db import transaction
+from django_outbox import enqueue
+
+with transaction.atomic():
+    enqueue("order.placed", {"text": "hello"})
+"""
+
+
+def notes(count):
+    return f"from shop.models import Note; assert Note.objects.count() == {count}"
+
+
+def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tmp_path):
+    lines = re.findall(r"^\$ python manage.py (outbox_.+)$", PAGE, re.MULTILINE)
+    together, *separate = [f"$ {line} --once" for line in lines if "--tasks" not in line]
+    with small_project(tmp_path, "sqlite", "django_outbox", "shop") as project:
+        project.write("settings.py", SETTINGS + EXAMPLES["settings.py"])
+        project.write("shop/models.py", MODELS)
+        project.write("shop/consumers.py", EXAMPLES["shop/consumers.py"])
+        project.run(
+            *("$ makemigrations shop", "$ migrate"),
+            *(ENQUEUE, together, notes(1)),
+            *(ENQUEUE, *separate, notes(2)),
+            *(ENQUEUE, "$ outbox_relay --once", notes(2)),
+        )
+        project.write("settings.py", SETTINGS + EXAMPLES["settings.py, while moving"])
+        project.run("$ outbox_consume --once", notes(3))
