@@ -96,6 +96,11 @@ class Dispatcher:
         """Whether the workers are to end once nothing is due."""
         self._postponed: dict[int, float] = {}
         """When each delivery was first postponed while draining."""
+        self.suspect_turn = threading.Lock()
+        """Held while a thread runs a delivery whose last attempt ended with its process.
+
+        All threads' deliveries are interrupted by one crash. Running them one by one shows which one caused it.
+        """
         self._turn = threading.Lock()
         self._are_stored = False
         self._least_used = 0.0

@@ -122,6 +122,7 @@ class DatabaseSource(Source):
         self._called = 0.0
         """The monotonic time at which the latest handler was called."""
         self._has_worked = False
+        self._has_suspect_turn = False
         self._settles_with_effect = False
         self._keeper: threading.Thread | None = None
         self._closing = threading.Event()
@@ -136,6 +137,7 @@ class DatabaseSource(Source):
 
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
         """Claim deliveries of the consumer whose turn it is."""
+        self._end_suspect_turn()
         skip = self._skipping()
         if len(skip) == len(self._dispatcher.consumers):
             self._closing.wait(timeout)
@@ -192,6 +194,8 @@ class DatabaseSource(Source):
     def start(self, items: Sequence[Incoming]) -> None:
         """Commit that the handler starts, unless the previous handler's transaction has done so."""
         held: list[_Held] = [each.handle for each in items]
+        if items[0].crashed and not self._has_suspect_turn:
+            self._has_suspect_turn = self._dispatcher.suspect_turn.acquire(timeout=self._lease)
         now = monotonic()
         with self._lock:
             claim = self._claim
@@ -215,6 +219,7 @@ class DatabaseSource(Source):
     def record_duration(self, seconds: float, messages: int) -> None:
         """Note the handler's time, which decides the size of the next claim and whose turn it is."""
         _running.set(None)
+        self._end_suspect_turn()
         if self._claim:
             self._dispatcher.paces[self._claim.consumer.name].record(seconds, messages)
 
@@ -309,6 +314,8 @@ class DatabaseSource(Source):
 
     def close(self) -> None:
         """Release what is still held and end the background thread. The source can be used again."""
+        _running.set(None)
+        self._end_suspect_turn()
         self._database.prepare_inbox(is_on=False)
         self._closing.set()
         if self._keeper is not None:
@@ -319,6 +326,11 @@ class DatabaseSource(Source):
         with suppress(SourceUnavailable), self._errors_as_outages():
             self._release_lost()
         self._to_release.clear()  # Their leases run out.
+
+    def _end_suspect_turn(self) -> None:
+        if self._has_suspect_turn:
+            self._has_suspect_turn = False
+            self._dispatcher.suspect_turn.release()
 
     def _settled(self, held: _Held, *, blocks: bool) -> None:
         with self._lock:

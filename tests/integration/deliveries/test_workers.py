@@ -237,6 +237,22 @@ def test_the_worker_waits_out_an_outage_and_counts_no_attempt(outbox_settings):
     assert states() == [("done", 1)] * 4
 
 
+@on_servers
+def test_threads_retry_interrupted_deliveries_one_at_a_time():
+    @consumer("order.#", name="ledger")
+    def handle(message):
+        if not at_once:  # The other thread claims its delivery meanwhile.
+            wait_until(lambda: not Delivery.objects.not_leased().exists(), "both are claimed")
+        at_once.append(Delivery.objects.running().count())
+
+    at_once = []
+    send(1, 2)
+    fan_out()
+    Delivery.objects.update(is_running=True, attempts=1)
+    consume("--concurrency", "2")
+    assert at_once == [1, 1]
+
+
 def declare_killer(batch):
     @consumer("order.#", name="ledger", max_attempts=2, batch=batch)
     def handle(received):
