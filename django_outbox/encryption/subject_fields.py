@@ -286,9 +286,11 @@ def split_selected(selected: str) -> tuple[str, str | None]:
 
 
 def _extend_admin(module: Any) -> None:
-    compat.wrap(module, "display_for_field", _display_for_field)
+    compat.wrap(module, "lookup_field", _lookup_field)
 
 
-def _display_for_field(original: Any, value: Any, *args: Any, **kwargs: Any) -> Any:
-    """Name an erased value in the admin, which would fail on one in a boolean column."""
-    return _("(erased)") if isinstance(value, Erased) else original(value, *args, **kwargs)
+def _lookup_field(original: Any, *args: Any, **kwargs: Any) -> Any:
+    """Give the admin a text for an erased value, because it would fail on one in a boolean column."""
+    __traceback_hide__ = True
+    field, attribute, value = original(*args, **kwargs)
+    return (None, None, _("(erased)")) if isinstance(value, Erased) else (field, attribute, value)

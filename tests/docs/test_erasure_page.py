@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry
 from tests.support import services
 from tests.support.small_project import SETTINGS, small_project
@@ -68,13 +67,14 @@ def test_the_examples_run(tmp_path):
             "$ outbox_keys status",
             "from django_outbox.models import *; assert ProcessedMessage.objects.count() == 3",
         )
+    assert re.search(rf"^customer:{UID}.* s1$", printed, re.MULTILINE)  # From outbox_keys status.
     assert "the handler got <erased>" in printed
     assert printed.count("bob@example.com") == 1
     assert len(list(tmp_path.glob("journal/erasures/*.json"))) == 2
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("keys_are_shared", [False, True])
+@pytest.mark.parametrize("keys_are_shared", [False, pytest.param(True, marks=pytest.mark.deep)])
 def test_the_examples_run_with_a_schema_for_each_tenant(tmp_path, database, keys_are_shared):
     services.require(services.POSTGRESQL_URL, "PostgreSQL")
     if not find_spec("django_tenants"):
@@ -110,7 +110,11 @@ OUTBOX_TENANTS = "django_outbox.tenants.DjangoTenants"
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@pytest.mark.parametrize(
+    "database",
+    ["postgresql", *(pytest.param(each, marks=pytest.mark.deep) for each in ("mysql", "sqlite"))],
+    indirect=True,
+)
 def test_a_subject_is_added_to_existing_data(tmp_path, database):
     models = EXAMPLES["crm/models.py"]
     flag = '    is_gift = EncryptedBooleanField(default=True, subject=("customer", "customer"))\n'

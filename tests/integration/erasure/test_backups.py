@@ -1,6 +1,5 @@
 """Erasures and backups: the journal, a restore, and destroying the key that wrapped a person's key."""
 
-import json
 import os
 import shutil
 import sqlite3
@@ -16,13 +15,12 @@ from django_outbox.encryption.crypto import SubjectSecret, open_for_subject, ope
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     KeyDestroyed,
-    StillInUse,
     UnknownKey,
 )
 from django_outbox.encryption.models import KeyFingerprint, SubjectKey
 from django_outbox.encryption.subject_checks import check_journal
 from django_outbox.encryption.subject_keys import WRAPPING_CONTEXT
-from django_outbox.encryption.subject_rotation import SubjectKeySource
+from django_outbox.encryption.subject_rotation import SubjectKeySource, pending_erasures
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import destroys_keys, entry, stored
@@ -92,8 +90,7 @@ def problems():
 
 
 def pending():
-    listed = json.loads(run("outbox_keys", "status", "--json"))["pending_erasures"]
-    return {each["subject"]: each["waits_for"] for each in listed}
+    return {each.subject: each.waits_for for each in pending_erasures(keyring("subjects"))}
 
 
 def rewrap():
@@ -110,8 +107,6 @@ def test_after_the_wrapping_key_is_destroyed_a_dump_opens_only_for_the_other_per
     erase(subject(ada))
 
     rings(entry("s2"), entry("s1", "retired"))
-    with pytest.raises(StillInUse):
-        rotation.destroy("subjects", "s1", lambda seconds: None)
     run("outbox_reencrypt", "django_outbox_encryption")
     assert pending() == {subject(ada): ["s1"]}
     rotation.destroy("subjects", "s1", lambda seconds: None)
@@ -228,6 +223,13 @@ def test_wrapping_a_key_again_cannot_undo_an_erasure(rings):
     with connection.execute_wrapper(erase_first):
         assert rewrap().raced == 1
     assert SubjectKey.objects.get().wrapped == ""
+
+
+def test_a_key_that_still_wraps_a_persons_key_is_not_destroyed(rings):
+    patient()
+    rings(entry("s2"), entry("s1", "retired"))
+    with pytest.raises(CommandError, match=r"subjectkey\.wrapped 1"):
+        run("outbox_keys", "destroy", "s1", "--ring", "subjects", "--noinput")
 
 
 def test_destroying_a_wrapping_key_asks_first(rings, monkeypatch):

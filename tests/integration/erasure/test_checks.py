@@ -80,8 +80,8 @@ def test_mongodb_is_refused(database, clinic_app, topics):
     [
         ("django.db.models.Model", "save_base", ["self", "raw"]),
         ("django.db.models.QuerySet", "bulk_create", ["self", "objs"]),
-        ("django.contrib.admin.helpers", "display_for_field", ["value"]),
-        ("django.contrib.admin.templatetags.admin_list", "display_for_field", ["value"]),
+        ("django.contrib.admin.helpers", "lookup_field", ["name", "obj"]),
+        ("django.contrib.admin.templatetags.admin_list", "lookup_field", ["name", "obj"]),
     ],
 )
 def test_the_extended_functions_of_django_have_not_changed(path, name, parameters):
