@@ -220,3 +220,17 @@ def test_an_attempt_that_ended_the_whole_worker_is_not_made_again_when_an_ack_is
         book.pop_request()
     assert made == [1, 2]
     assert ended.match("its worker's process ended, attempt 2 of 2")
+
+
+def test_a_task_follows_its_retry_schedule(database, app):
+    book, _ = declared(app, retry_schedule=[3600, 7200])
+    argument, headers = event(received(body='{"fail": true}'))
+    with pytest.raises(Retry) as raised:
+        book.apply([argument], headers=headers, retries=1)
+    assert 7200 <= raised.value.when <= 7920
+    assert book.retry_policy.max_attempts == 3
+
+
+def test_an_invalid_retry_schedule_is_refused_when_the_task_is_bound(app):
+    with pytest.raises(ImproperlyConfiguredOutbox, match=r"retry_schedule\[0\]"):
+        declared(app, retry_schedule=["5m"])[0].name  # noqa: B018 - this binds the task

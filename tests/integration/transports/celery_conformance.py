@@ -7,7 +7,7 @@ import pika
 import pytest
 from celery import Celery
 from celery.contrib.testing.worker import start_worker
-from celery.signals import task_postrun
+from celery.signals import task_postrun, worker_ready
 from django.db import connections
 from kombu import Exchange, Queue
 
@@ -21,6 +21,12 @@ pytestmark = pytest.mark.usefixtures("database")
 @task_postrun.connect
 def close_connections(**kwargs):
     connections.close_all()
+
+
+@worker_ready.connect
+def wake_often(sender, **kwargs):
+    """An idle worker would notice its shutdown only after ten seconds."""
+    sender.timer.call_repeatedly(0.05, lambda: None)
 
 
 @pytest.fixture(autouse=True)
