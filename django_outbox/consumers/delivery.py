@@ -1,7 +1,7 @@
 """Run a consumer for a received message, and decide what the broker should do with the message.
 
-That decision is called the disposition: acknowledge, retry, postpone or dead-letter. A receiver
-(receiver.py) reads messages from its broker, passes them to ``deliver``, and applies the returned
+That decision is called the disposition: acknowledge, retry, postpone or dead-letter. The worker
+(transports/) reads messages from its source, passes them to ``deliver``, and applies the returned
 dispositions. A Celery task (celery/task.py) must also handle Celery's retries and time limits, so
 it calls ``process_once``, ``failure_of`` and ``disposition_of`` itself.
 """
@@ -129,7 +129,7 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
             )
         return Ack(result)
     disposition = disposition_of(result, message.attempt, retry_policy(consumer))
-    # Dead-lettering is logged by the receiver, because another consumer of the same message may
+    # Dead-lettering is logged by the worker, because another consumer of the same message may
     # still ask for a retry.
     if not isinstance(disposition, Ack | GiveUp):
         logger.info(
@@ -245,7 +245,7 @@ class AttemptRecord:
     is_kept: bool = False
     """Whether the record of a crashed attempt is kept until the next attempt or until pruning.
 
-    Receivers that cannot flush their acknowledgements need this. Otherwise, a message whose
+    Workers that cannot flush their acknowledgements need this. Otherwise, a message whose
     acknowledgement was lost would repeat the same attempt.
     """
 

@@ -145,7 +145,7 @@ class GiveUp:
 
 
 Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp
-"""What a receiver must do with a message: acknowledge, retry, postpone or dead-letter it."""
+"""What a worker must do with a message: acknowledge, retry, postpone or dead-letter it."""
 
 
 def disposition_of(
