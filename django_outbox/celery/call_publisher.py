@@ -20,6 +20,7 @@ from kombu.transport.native_delayed_delivery import (
 )
 
 from django_outbox.amqp import bucket_of
+from django_outbox.causes import Cause
 from django_outbox.celery import declarations
 from django_outbox.celery.calls import StoredCall, stored_call
 from django_outbox.celery.declarations import Entity
@@ -30,7 +31,12 @@ from django_outbox.celery.publisher import (
     TaskRoute,
 )
 from django_outbox.conf import Problem, seconds
-from django_outbox.encryption.exceptions import EncryptionError, provider_outage
+from django_outbox.encryption.exceptions import (
+    EncryptionError,
+    KeyDisabled,
+    UnknownKey,
+    provider_outage,
+)
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt
@@ -102,10 +108,11 @@ class CallPublisher(TaskPublisher):
             call = stored_call(message)
         except EncryptionError as error:
             # The error's text contains only field paths and key ids, never values.
-            reason = f"it cannot be decrypted: {error}"
+            reason = f"the task message cannot be decrypted: {error}"
             if provider_outage(error):
-                return Receipt(message.id, Outcome.POSTPONED, reason, cause="outage")
-            return Receipt(message.id, Outcome.REJECTED, reason)
+                return Receipt(message.id, Outcome.POSTPONED, reason, Cause.OUTAGE)
+            cause = Cause.MISSING_KEY if isinstance(error, UnknownKey | KeyDisabled) else ""
+            return Receipt(message.id, Outcome.REJECTED, reason, cause)
         properties = dict(call.properties)
         if call.expires is not None:
             left = (call.expires - datetime.now(UTC)).total_seconds()

@@ -420,7 +420,7 @@ class TaskPublisher(ABC):
             except UnsendableMessage as error:
                 found = Receipt(message.id, Outcome.REJECTED, str(error))
             except Exception as error:  # The error affects only this message.
-                reason = f"it cannot be encoded ({type(error).__name__})"
+                reason = f"the message cannot be encoded ({type(error).__name__})"
                 found = Receipt(message.id, Outcome.REJECTED, reason)
             if isinstance(found, TaskCall):
                 calls.append(found)

@@ -48,6 +48,8 @@ class Report:
     error: str = ""
     running_for: float = 0.0
     """How long the current call of the handler has been running."""
+    last_result_ago: float | None = None
+    """How long ago the last attempt ended, or None if none has."""
     busy_for: float = 0.0
     """How long the worker has had messages to handle without a break."""
     wait: float | None = None
@@ -65,6 +67,7 @@ class _Counters:
     failed: int = 0
     streak: int = 0
     failing_since: float = 0.0
+    last_result_at: float | None = None
     cause: str = ""
     error: str = ""
     shortest_wait: float = inf
@@ -128,6 +131,7 @@ class Activity:
             return
         with self._lock:
             counters = self._of((queue, consumer))
+            counters.last_result_at = now = monotonic()
             if cause is None:
                 counters.handled += 1
                 counters.streak = 0
@@ -135,7 +139,7 @@ class Activity:
                 counters.failed += 1
                 counters.streak += 1
                 if counters.streak == 1:
-                    counters.failing_since = monotonic()
+                    counters.failing_since = now
                 counters.cause, counters.error = cause, error
 
     def reports(self) -> list[Report]:
@@ -180,6 +184,7 @@ class Activity:
             cause=counters.cause,
             error=shortened(counters.error, _ERROR_LENGTH),
             running_for=round(now - running[1], 3) if running and is_running else 0.0,
+            last_result_ago=counters.last_result_at and round(now - counters.last_result_at, 3),
             busy_for=round(now - self._busy_since, 3) if is_busy else 0.0,
             wait=counters.last_wait,
         )

@@ -490,7 +490,7 @@ LAST_ERROR_LENGTH = 2000
 
 PUBLISHED = "status = 'published', published_at = {now}"
 RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
-EXPIRED_REASON = "it expired before it was sent"
+EXPIRED_REASON = "the message expired before it was sent"
 EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"
 #: The assignments for a failed attempt. The fields of ``FailedAttempt`` are available as columns.
 #: The attempts of an unroutable message do not count, except for the first, which keeps the row

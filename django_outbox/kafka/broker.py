@@ -19,6 +19,7 @@ from django_outbox.kafka.options import (
     GroupQueue,
     KafkaTopic,
     queue_of,
+    read_group,
     topics_of,
     valid_options,
     where,
@@ -38,6 +39,7 @@ _JAVA_BUFFER: Final = 32 * 1024 * 1024
 class KafkaBroker(Broker):
     """The Kafka cluster that one publisher is configured for."""
 
+    transport = "kafka"
     conflict_hint = (
         "Change existing topics with Kafka's own tools. Adding partitions moves aggregates"
         " between partitions, so let the consumers read everything first."
@@ -119,11 +121,12 @@ class KafkaBroker(Broker):
         source = KafkaSource(self._options, groups[0], where(self.alias), prefetch)
         return Worker(source, readers, on_turn=on_turn)
 
-    def monitor(self) -> QueueMonitor:
-        """Return a new monitor for the configured consumer groups."""
+    def monitor(self, unlisted: Sequence[str]) -> QueueMonitor:
+        """Return a new monitor for the configured consumer groups and those in ``unlisted``."""
         from django_outbox.kafka.monitor import KafkaMonitor
 
-        return KafkaMonitor(self.queues(), self._options)
+        others = [read_group(self.alias, self._options, name)[0] for name in unlisted]
+        return KafkaMonitor([*self.queues(), *others], self._options)
 
     def dead_letters(self) -> DeadLetterStore:
         """Return the object that lists, requeues and discards dead letters."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka.admin import AdminClient
 
 from django_outbox.kafka.client import Handshakes, error_name, new_consumer
 from django_outbox.kafka.dead_letters import count_in_topic, partitions_of
@@ -31,6 +32,7 @@ class KafkaMonitor:
         self._groups, self._options = groups, options
         self._handshakes = Handshakes()
         self._clients: dict[str, Consumer] = {}
+        self._admin: AdminClient | None = None
         self.queues = [QueueDepth(each.name, each.dead_letter_queue) for each in groups]
 
     def read(self) -> list[QueueDepth]:
@@ -39,6 +41,7 @@ class KafkaMonitor:
 
     def close(self) -> None:
         """Close the clients."""
+        self._admin = None
         while self._clients:
             self._clients.popitem()[1].close()
 
@@ -53,6 +56,8 @@ class KafkaMonitor:
                 depth,
                 backlog=backlog,
                 retrying=_lag(client, waits) if waits else None,
+                # A killed member stays in its group for a while, so heartbeats count the members better.
+                attached=0 if self._is_empty(group.name) else None,
                 dead=self._dead_letters(group.dead_letter_queue),
                 problem="one of its Kafka topics does not exist" if backlog is None else "",
             )
@@ -61,6 +66,19 @@ class KafkaMonitor:
                 return replace(depth, problem=in_words(error_name(error)))
             reason = in_words(self._handshakes.cause_of(error, client))
             raise BrokerUnavailable(f"Kafka at {self._options.address}: {reason}.") from None
+
+    def _is_empty(self, group: str) -> bool:
+        """Return whether the cluster confirms that the group has no members."""
+        if self._admin is None:
+            self._admin = AdminClient(self._options.admin_config())
+        self._admin.poll(0)
+        try:
+            (answer,) = self._admin.describe_consumer_groups(
+                [group], request_timeout=_TIMEOUT
+            ).values()
+            return not answer.result().members
+        except KafkaException as error:
+            return error_name(error) == "GROUP_ID_NOT_FOUND"
 
     def _dead_letters(self, topic: str) -> int | None:
         client = self._client(topic)

@@ -261,7 +261,7 @@ class KafkaPublisher:
             try:
                 record = to_kafka(message)
             except UnicodeEncodeError:
-                reason = "it contains a lone surrogate, which is not valid Unicode"
+                reason = "the message contains a lone surrogate, which is not valid Unicode"
                 refused.append(Receipt(message.id, Outcome.REJECTED, reason))
             else:
                 sendings.append(Sending(message.id, topic, record))

@@ -80,8 +80,8 @@ _ADVICE: dict[str, Promise] = {
         " requeue any dead messages."
     ),
     Cause.MISSING_KEY: _(
-        "The consumer lacks the key that the message was encrypted with. Add the key to the consumer's"
-        " keyring and restart the consumer, then requeue any dead messages."
+        "The process lacks the key that the message was encrypted with. Add the key to its"
+        " keyring and restart the process, then requeue any dead messages."
     ),
     Cause.KEYS_UNREACHABLE: _(
         "The consumer cannot load its keyring. Check the key provider and the consumer's credentials."

@@ -25,7 +25,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
 from django_outbox.operations import stats as statistics
-from django_outbox.operations.flow import PUBLISHER, QUEUE, ConsumerSeen, FlowRow
+from django_outbox.operations.flow import PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.stats import Count, Stats
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers
@@ -135,13 +135,13 @@ class BrokerReadings:
     """For each broker that was asked, an empty string if it answered, or else the reason."""
 
 
-def read_brokers(consumers: Sequence[ConsumerSeen] = ()) -> BrokerReadings:
+def read_brokers(reported: Mapping[str, set[str]] | None = None) -> BrokerReadings:
     """Ask all brokers at the same time. The figures of a broker that does not answer in time are None.
 
-    ``consumers`` are the known consumer processes, from which the queues of Celery workers are taken.
+    ``reported`` has the queues that consumer processes read, by transport. The settings may not list them.
     """
     readings = BrokerReadings()
-    watched = list(_watched(consumers))
+    watched = list(_watched(reported or {}))
     answers = [each.ask() for each in watched]
     wait(answers, BROKER_TIMEOUT)
     names = Counter[str]()
@@ -223,22 +223,26 @@ _lock = threading.Lock()
 _monitors: dict[tuple[int, str], _Watched] = {}
 
 
-def _watched(consumers: Sequence[ConsumerSeen]) -> Iterator[_Watched]:
-    on_brokers: set[str] = set()
+def _watched(reported: Mapping[str, set[str]]) -> Iterator[_Watched]:
     try:
-        for broker in all_brokers():
-            if broker.is_configured and (each := _kept(_name_of(broker), _monitor_of(broker))):
-                on_brokers.update(queue.name for queue in broker.queues())
-                yield each
-    except ImproperlyConfiguredOutbox:
-        pass  # The system checks report it.
-    reports = (report for process in consumers for report in process.reports)
-    of_workers = {each.queue for each in reports if each.transport == "celery"}
+        brokers = [each for each in all_brokers() if each.is_configured]
+        known = {queue.name for each in brokers for queue in each.queues()}
+        unlisted = {transport: names - known for transport, names in reported.items()}
+        # A heartbeat does not say which broker a queue is on, so the first one of its transport is asked.
+        monitors = {
+            _name_of(each): _monitor_of(each, sorted(unlisted.pop(each.transport, ())))
+            for each in brokers
+        }
+    except ImproperlyConfiguredOutbox:  # The system checks report it.
+        known, monitors = set(), {}
+    of_workers = reported.get("celery", set())
     if CELERY_TASKS in outbox_settings().publishers or (of_workers and find_spec("celery")):
         from django_outbox.celery.monitor import celery_monitor
 
-        if each := _kept("celery", celery_monitor(of_workers, on_brokers)):
-            yield each
+        monitors[CELERY_TASKS] = celery_monitor(of_workers, known)
+    for name, monitor in monitors.items():
+        if monitor is not None and monitor.queues:
+            yield _kept(name, monitor)
 
 
 def _name_of(broker: Broker) -> str:
@@ -248,12 +252,13 @@ def _name_of(broker: Broker) -> str:
     return broker.alias or ("TOPOLOGY" if has_url else "default")
 
 
-def _monitor_of(broker: Broker) -> QueueMonitor | None:
+def _monitor_of(broker: Broker, unlisted: Sequence[str]) -> QueueMonitor | None:
     try:
-        return broker.monitor()
+        return broker.monitor(unlisted)
     except ImportError:
         return _WithoutClient(
-            [QueueDepth(each.name, each.dead_letter_queue) for each in broker.queues()]
+            [QueueDepth(each.name, each.dead_letter_queue) for each in broker.queues()],
+            broker.transport,
         )
 
 
@@ -262,7 +267,7 @@ class _WithoutClient:
     """The monitor of a broker whose client library is missing. All its figures are unknown."""
 
     queues: list[QueueDepth]
-    transport: str = ""
+    transport: str
 
     def read(self) -> Sequence[QueueDepth]:
         raise BrokerUnavailable("its client library is not installed on this host")
@@ -271,10 +276,8 @@ class _WithoutClient:
         pass
 
 
-def _kept(name: str, new: QueueMonitor | None) -> _Watched | None:
+def _kept(name: str, new: QueueMonitor) -> _Watched:
     """Return the monitor that this process already has for these queues, or else start to use the new one."""
-    if new is None or not new.queues:
-        return None
     key = os.getpid(), name
     with _lock:
         known = _monitors.get(key)

@@ -16,7 +16,7 @@ from django.db import connections
 from django_outbox.consumers.activity import Report
 from django_outbox.databases.clock import as_moment
 from django_outbox.models import ConsumerProcess
-from django_outbox.operations.stats import Count, Stats, in_seconds, missing_processes
+from django_outbox.operations.stats import MISSED, Count, Stats, in_seconds, missing_processes
 
 #: The maximum number of consumer processes that are read, most recently seen first.
 _PROCESSES: Final = 500
@@ -57,6 +57,10 @@ class ConsumerSeen:
         """Return the names of its queues, and of its consumers that read from the database."""
         return sorted({each.queue or each.consumer for each in self.reports} - {""})
 
+    def is_expected(self, now: datetime) -> bool:
+        """Return whether its queues should still have a consumer, even if the settings do not list them."""
+        return not self.has_stopped or self.seen_at > now - MISSED
+
     def as_json(self) -> dict[str, Any]:
         """Return the status as a JSON-serialisable dictionary."""
         return {
@@ -88,6 +92,16 @@ def process_seen(row: Any) -> ConsumerSeen:
     )
 
 
+def reported_queues(stats: Stats) -> dict[str, set[str]]:
+    """Return the names of the queues that consumer processes read or recently read, by transport."""
+    found: dict[str, set[str]] = defaultdict(set)
+    for process in stats.consumers:
+        for report in process.reports:
+            if report.queue and process.is_expected(stats.taken_at):
+                found[report.transport].add(report.queue)
+    return found
+
+
 def consumer_processes(alias: str) -> tuple[ConsumerSeen, ...]:
     """Return the consumer processes of the last day, most recently seen first."""
     rows = ConsumerProcess.objects.using(alias).with_is_alive().order_by("-seen_at", "name")
@@ -109,7 +123,7 @@ class FlowRow:
     oldest: timedelta | None = None
     """How long the oldest message has waited. Brokers do not report it, so the consumers estimate it."""
     without_progress: timedelta | None = None
-    """How long the slowest handler has been running, all attempts have failed, or no process has been running."""
+    """How long no message has been finished, because handlers hang or fail, or because no process is running."""
     retrying: Count | None = None
     dead: Count | None = None
     dead_letter_queue: str = ""
@@ -136,11 +150,10 @@ class FlowRow:
     @property
     def is_judged_by_progress(self) -> bool:
         """Return whether ``without_progress`` says more about the wait than ``oldest`` does."""
-        is_waiting = self.backlog is not None and self.backlog.number > 0
         stuck_for = self.without_progress
-        if stuck_for is None or not is_waiting:
+        if stuck_for is None or (self.backlog == Count(0) and not self.attached):
             return False
-        return self.oldest is None or stuck_for > self.oldest
+        return stuck_for >= (self.oldest or timedelta(0)) + timedelta(seconds=1)
 
     @property
     def failure_ratio(self) -> float | None:
@@ -175,7 +188,7 @@ _Reported: TypeAlias = list[tuple[ConsumerSeen, Report]]
 def with_reports(rows: Iterable[FlowRow], stats: Stats) -> Iterator[FlowRow]:
     """Add what the consumer processes report to the rows that were read from brokers and the database.
 
-    Each queue is followed by its consumers. A queue or consumer that only a running process knows gets a row
+    Each queue is followed by its consumers. A queue or consumer that only the processes know gets a row
     whose backlog is unknown.
     """
     reported: dict[tuple[str, str], _Reported] = defaultdict(list)
@@ -186,7 +199,13 @@ def with_reports(rows: Iterable[FlowRow], stats: Stats) -> Iterator[FlowRow]:
     rows = list(rows)
     known = {(row.kind, row.name) for row in rows}
     for (kind, name), found in sorted(reported.items(), key=lambda each: each[0]):
-        if name and (kind, name) not in known and any(each.is_alive for each, _ in found):
+        # A consumer on the database that has no stored destination was removed by an operator.
+        is_expected = any(
+            process.is_alive
+            or (report.transport != "database" and process.is_expected(stats.taken_at))
+            for process, report in found
+        )
+        if name and (kind, name) not in known and is_expected:
             rows.append(FlowRow(kind=kind, name=name, transport=found[0][1].transport))
     for row in rows:
         if row.kind not in (QUEUE, CONSUMER):
@@ -218,7 +237,7 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         return replace(row, handled_per_minute=0.0, failed_per_minute=0.0, without_progress=gone)
     worst = max(reports, key=lambda each: (each.streak, each.recently_failed))
     handled = sum(_per_minute(each.recently_handled, each) for each in reports)
-    stuck_for = max(each.running_for for each in reports)
+    stuck_for = _stuck_for(row, reports)
     is_waiting = any(count and count.number for count in (row.backlog, row.retrying))
     # In an ordered queue, a failing message blocks the others while the worker looks idle.
     is_blocked = is_waiting and not handled and worst.streak
@@ -236,6 +255,19 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         cause=worst.cause,
         error=worst.error,
     )
+
+
+def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:
+    """Return how long a handler has been running while messages wait and no other handler has finished."""
+    # Messages that a consumer has prefetched are not in the backlog. Only Celery tells whether it has any.
+    may_have_prefetched = any(
+        each.busy_for if each.transport == "celery" else each.transport == "rabbitmq"
+        for each in reports
+    )
+    if row.backlog == Count(0) and not may_have_prefetched:
+        return 0.0
+    results = (each.last_result_ago for each in reports if each.last_result_ago is not None)
+    return min([max(each.running_for for each in reports), *results])
 
 
 def _per_minute(number: int, report: Report) -> float:

@@ -94,7 +94,7 @@ def _deliver(name: str, messages: Sequence[Message]) -> list[Receipt]:
     return [
         Receipt(each.id, Outcome.CONFIRMED)
         if each.id in existing
-        else Receipt(each.id, Outcome.REJECTED, "it has just been pruned")
+        else Receipt(each.id, Outcome.REJECTED, "the message has just been pruned")
         for each in messages
     ]
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from django_outbox.databases import outbox_alias
 from django_outbox.operations.backlog import delivery_rows, read_brokers
 from django_outbox.operations.extensions import extensions
-from django_outbox.operations.flow import consumer_processes, with_reports
+from django_outbox.operations.flow import consumer_processes, reported_queues, with_reports
 from django_outbox.operations.stats import Stats, collect_stats
 
 
@@ -21,7 +21,7 @@ def collect_status(*, database: str | None = None) -> Stats:
     alias = database or outbox_alias()
     stats = replace(collect_stats(database=alias), consumers=consumer_processes(alias))
     deliveries = delivery_rows(stats, alias)
-    brokers = read_brokers(stats.consumers)
+    brokers = read_brokers(reported_queues(stats))
     stats = replace(
         stats,
         flow=tuple(with_reports([*deliveries, *brokers.rows], stats)),

@@ -33,6 +33,8 @@ class Broker(Protocol):
 
     conflict_hint: ClassVar[str]
     """Advice to show if a queue, exchange or topic exists with different properties."""
+    transport: ClassVar[str] = ""
+    """The same name as ``Source.transport`` of the broker's consumers."""
     alias: str
     """The alias of the broker's publisher. It is empty for the broker of ``OUTBOX["TOPOLOGY"]``."""
 
@@ -76,8 +78,11 @@ class Broker(Protocol):
     def dead_letters(self) -> DeadLetterStore:
         """Return the store that holds this broker's dead letters."""
 
-    def monitor(self) -> QueueMonitor | None:
-        """Return a new monitor for the configured queues, or None if the broker cannot report their length."""
+    def monitor(self, unlisted: Sequence[str]) -> QueueMonitor | None:
+        """Return a new monitor for the configured queues and those in ``unlisted``.
+
+        Return None if the broker cannot report the length of queues.
+        """
         return None
 
     def destination(self, consumer: str, queue: str) -> AbstractContextManager[Destination]:

@@ -46,7 +46,7 @@ class SeveralPublishers(InProcessPublisher):
         by_id = [{receipt.message_id: receipt for receipt in each} for each in answers]
         receipts = []
         for message in messages:
-            missing = Receipt(message.id, Outcome.FAILED, "a publisher gave no receipt")
+            missing = Receipt(message.id, Outcome.FAILED, "a publisher returned no receipt")
             receipts.append(_common_receipt([each.get(message.id, missing) for each in by_id]))
         return receipts
 

@@ -41,6 +41,7 @@ class RabbitMQBroker(Broker):
     If an alias is given, the connection options of that publisher are used.
     """
 
+    transport = "rabbitmq"
     conflict_hint = (
         "RabbitMQ cannot change an existing queue or exchange. Empty and delete it, or give the"
         " new one another name."
@@ -108,9 +109,9 @@ class RabbitMQBroker(Broker):
         """Return the object that lists, requeues and discards dead letters."""
         return RabbitMQDeadLetters(topology(self.alias), configured_connection(self.alias))
 
-    def monitor(self) -> RabbitMQMonitor:
-        """Return a new monitor for the configured queues."""
-        return RabbitMQMonitor(topology(self.alias), configured_connection(self.alias))
+    def monitor(self, unlisted: Sequence[str]) -> RabbitMQMonitor:
+        """Return a new monitor for the configured queues and those in ``unlisted``."""
+        return RabbitMQMonitor(topology(self.alias), configured_connection(self.alias), unlisted)
 
     @contextmanager
     def destination(self, consumer: str, queue: str) -> Iterator[Destination]:

@@ -11,7 +11,7 @@ from django_outbox.publishers.broker import QueueDepth
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.rabbitmq.connection import CloseReason
 from django_outbox.rabbitmq.options import ConnectionOptions
-from django_outbox.rabbitmq.topology import AskingConnection, Topology, WorkQueue
+from django_outbox.rabbitmq.topology import AskingConnection, Topology
 
 
 class RabbitMQMonitor:
@@ -22,23 +22,21 @@ class RabbitMQMonitor:
 
     transport = "rabbitmq"
 
-    def __init__(self, topology: Topology, options: ConnectionOptions) -> None:
+    def __init__(
+        self, topology: Topology, options: ConnectionOptions, unlisted: Sequence[str]
+    ) -> None:
         self._topology, self._options = topology, options
         self._connection: AskingConnection | None = None
         own = {each.dead_letter_queue: each.name for each in topology.queues}
         self.queues = [QueueDepth(own.get(dead, ""), dead) for dead in topology.dead_letter_queues]
+        self.queues += map(QueueDepth, unlisted)
 
     @quiet_pika()
     def read(self) -> list[QueueDepth]:
         """Return the figures of each queue, or raise ``BrokerUnavailable``."""
         if self._connection is None or self._connection.is_closed:
             self._connection = AskingConnection(self._options, "monitor")
-        found = []
-        for depth in self.queues:
-            if depth.name:
-                depth = _depth(self._connection, depth, self._topology.work_queue(depth.name))
-            found.append(replace(depth, dead=_total(self._connection, [depth.dead_letter_queue])))
-        return found
+        return [self._depth(self._connection, each) for each in self.queues]
 
     @quiet_pika()
     def close(self) -> None:
@@ -46,21 +44,24 @@ class RabbitMQMonitor:
         if self._connection is not None:
             self._connection.close()
 
-
-def _depth(connection: AskingConnection, depth: QueueDepth, queue: WorkQueue) -> QueueDepth:
-    counts = _counts(connection, queue.names)
-    if isinstance(counts, CloseReason):
-        problem = "the queue does not exist" if counts.code == NOT_FOUND else counts.text
-        return replace(depth, problem=problem)
-    return replace(
-        depth,
-        backlog=sum(messages for messages, _ in counts),
-        retrying=None
-        if queue.is_ordered
-        else _total(connection, [name for _, name in queue.wait_queues]),
-        # A partition without a consumer is not served, whatever the others have.
-        attached=min(consumers for _, consumers in counts),
-    )
+    def _depth(self, connection: AskingConnection, depth: QueueDepth) -> QueueDepth:
+        if depth.dead_letter_queue:
+            depth = replace(depth, dead=_total(connection, [depth.dead_letter_queue]))
+        if not depth.name:
+            return depth
+        queue = self._topology.queue_of(depth.name)
+        counts = _counts(connection, queue.names if queue else [depth.name])
+        if isinstance(counts, CloseReason):
+            problem = "the queue does not exist" if counts.code == NOT_FOUND else counts.text
+            return replace(depth, problem=problem)
+        waits = [name for _, name in queue.wait_queues] if queue else []
+        return replace(
+            depth,
+            backlog=sum(messages for messages, _ in counts),
+            retrying=_total(connection, waits) if waits else None,
+            # A partition without a consumer is not served, whatever the others have.
+            attached=min(consumers for _, consumers in counts),
+        )
 
 
 def _total(connection: AskingConnection, names: Sequence[str]) -> int | None:

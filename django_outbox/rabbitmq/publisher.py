@@ -154,7 +154,7 @@ class ConfirmingPublisher:
             except UnsendableMessage as error:
                 refused.append(Receipt(message.id, Outcome.REJECTED, str(error)))
             except Exception as error:  # any error here affects only this message
-                reason = f"it cannot be encoded ({type(error).__name__})"
+                reason = f"the message cannot be encoded ({type(error).__name__})"
                 refused.append(Receipt(message.id, Outcome.REJECTED, reason))
         return encoded, refused
 

@@ -305,7 +305,7 @@ class InFlightBatches:
         by_message = {receipt.message_id: receipt for receipt in round_.receipts}
         return {
             each.row_id: by_message.get(each.message.id)
-            or Receipt(each.message.id, Outcome.FAILED, "the publisher gave no receipt")
+            or Receipt(each.message.id, Outcome.FAILED, "the publisher returned no receipt")
             for each in claimed
         }
 

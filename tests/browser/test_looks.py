@@ -124,12 +124,15 @@ def test_at_400_px_nothing_has_to_be_scrolled_sideways(
     assert somebody.fits()
 
 
-@pytest.mark.parametrize(("width", "height"), [(1280, 720), (400, 800)])
+@pytest.mark.parametrize(
+    ("name", "width", "height"),
+    [("dead messages", 1280, 720), ("dead messages", 400, 800), ("list", 400, 700)],
+)
 def test_the_first_message_is_above_the_fold(
-    width: int, height: int, sit_down: Any, everything: Any
+    name: str, width: int, height: int, sit_down: Any, everything: Any
 ):
     somebody = sit_down(*EVERY_PERMISSION, viewport={"width": width, "height": height})
-    page = open_page(somebody, "list", everything)
+    page = open_page(somebody, name, everything)
     expect(page.locator("#result_list tbody tr").first).to_be_in_viewport(timeout=1000)
 
 

@@ -54,7 +54,7 @@ def test_each_verdict_is_written_and_every_lease_ends(database: Database) -> Non
         (Status.PENDING, 1, "TimedOut: 20 s"),
         (Status.DEAD, 1, "Unroutable: no queue"),
         (Status.DEAD, 1, "TooLarge"),
-        (Status.DISCARDED, 1, "it expired before it was sent"),
+        (Status.DISCARDED, 1, "the message expired before it was sent"),
     ]
     assert all(row.lease_token is None and row.lease_expires_at is None for row in rows)
     assert rows[0].published_at is not None

@@ -97,7 +97,7 @@ class Command(OutboxCommand):
         for call in calls:
             self.stdout.write(
                 f"{call.message_id}  {call.consumer} {call.name}".rstrip()
-                + f"\n    since {shown(call.updated_at)}, {call.last_error or 'its worker never came back'}"
+                + f"\n    since {shown(call.updated_at)}, {call.last_error or 'its worker ended without recording an outcome'}"
                 f"\n    Idempotency-Key: {idempotency_key(call.message_id, call.name)}"
             )
         if not calls:

@@ -1,7 +1,7 @@
 """Decide what is wrong, for the dashboard, ``outbox_stats``, the health view, the checks and the metrics.
 
 These front ends only filter and render the result of ``diagnose()``. To detect another problem, write one
-function and add it to ``CONDITIONS`` in publishing.py or consuming.py. Other apps use a ``StatusExtension``.
+function and add it to ``CONDITIONS``. Other apps use a ``StatusExtension``.
 """
 
 from __future__ import annotations
@@ -13,11 +13,32 @@ from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
 from django_outbox.operations.diagnoses import consuming, publishing
-from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.extensions import extensions
 from django_outbox.operations.stats import Stats
 
 __all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline"]
+
+#: Diagnoses of the same level appear in this order: outages, then their symptoms, then what they left behind.
+CONDITIONS: tuple[Condition, ...] = (
+    publishing.no_relay,
+    publishing.relay_too_old,
+    publishing.broker_down,
+    publishing.broker_unreachable,
+    consuming.no_consumer,
+    publishing.missing_key,
+    consuming.consumer_failing,
+    publishing.too_old,
+    consuming.consumer_behind,
+    publishing.relay_missing,
+    consuming.consumer_missing,
+    consuming.queue_unknown,
+    publishing.calls_unresolved,
+    publishing.dead,
+    consuming.dead_letters,
+    publishing.retrying,
+    publishing.blocked,
+)
 
 
 def diagnose(
@@ -32,8 +53,7 @@ def diagnose(
     settings = outbox_settings()
     age = settings.alert_age if max_age is None else max_age
     limits = Limits(age=age, lag=min(settings.alert_lag, age), dead=max_dead)
-    conditions = [*publishing.CONDITIONS, *consuming.CONDITIONS]
-    conditions += [each.diagnose for each in extensions()]
+    conditions = [*CONDITIONS, *(each.diagnose for each in extensions())]
     found = [diagnosis for condition in conditions for diagnosis in condition(stats, limits)]
     return sorted(found, key=lambda each: list(Level).index(each.level))
 

@@ -10,8 +10,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.consumers.registry import is_registered
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
 from django_outbox.operations.flow import CONSUMER, PUBLISHER, QUEUE, ConsumerSeen, FlowRow
 from django_outbox.operations.stats import Count, Stats
@@ -145,15 +146,10 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.attached == 0:
             continue
         oldest, stuck_for = row.oldest or none, row.without_progress or none
-        # A long handler is normal if nothing waits for it. A broker does not count prefetched messages, though.
-        may_wait = row.backlog is None or row.backlog.number
-        is_stuck = stuck_for > (limits.lag if may_wait else limits.age) and (
-            may_wait or row.kind == QUEUE
-        )
         if oldest > limits.lag:
             summary = _("'%(name)s' is falling behind: its messages wait for %(time)s.")
             summary %= {"name": row.name, "time": in_words(oldest)}
-        elif is_stuck:
+        elif stuck_for > limits.lag:
             summary = _("'%(name)s' has made no progress for %(time)s.")
             summary %= {"name": row.name, "time": in_words(stuck_for)}
         else:
@@ -162,16 +158,18 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "Check whether a handler hangs or fails. Otherwise, make it faster or start more consumers."
         )
         button = _processes()
+        if row.name == TASK_CONSUMER:
+            advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:
             advice = _("Check the publisher's broker. If it is up, start more relays.")
             button = Button(_("View the relays"), "django_outbox.relayprocess")
-        is_late = max(oldest, stuck_for if may_wait else none) > limits.age
+        is_late = max(oldest, stuck_for) > limits.age
         level = Level.ERROR if is_late else Level.WARNING
         yield Diagnosis("consumer_behind", level, row.name, summary, advice, button)
 
 
 def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue whose state the broker refuses to tell."""
+    """Report each queue whose state the broker does not tell."""
     for row in stats.flow:
         if row.unknown:
             yield Diagnosis(
@@ -182,6 +180,13 @@ def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 _("Run manage.py outbox_topology, and check the permissions of the broker's user."),
                 details=row.unknown,
             )
+    if not any(stats.brokers.values()):
+        for row in _with_backlog(stats):
+            if row.backlog is None and not row.unknown:
+                summary = _(
+                    "The backlog of '%s' is unknown, because its transport does not report it."
+                )
+                yield Diagnosis("queue_unknown", Level.INFO, row.name, summary % row.name)
 
 
 def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -214,14 +219,3 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 def _processes() -> Button:
     return Button(_("View the processes"), "django_outbox.consumerprocess")
-
-
-#: Diagnoses of the same level appear in this order, which puts causes before their symptoms.
-CONDITIONS: tuple[Condition, ...] = (
-    no_consumer,
-    consumer_failing,
-    consumer_behind,
-    consumer_missing,
-    queue_unknown,
-    dead_letters,
-)

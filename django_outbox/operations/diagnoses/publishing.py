@@ -11,7 +11,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import MessageState
 from django_outbox.operations.stats import Count, Stats
@@ -248,19 +248,3 @@ def _of_state(state: MessageState, label: str) -> Button:
 
 def _relays() -> Button:
     return Button(_("View the relays"), "django_outbox.relayprocess")
-
-
-#: Diagnoses of the same level appear in this order, which puts causes before their symptoms.
-CONDITIONS: tuple[Condition, ...] = (
-    no_relay,
-    relay_missing,
-    relay_too_old,
-    broker_down,
-    broker_unreachable,
-    missing_key,
-    dead,
-    calls_unresolved,
-    too_old,
-    retrying,
-    blocked,
-)

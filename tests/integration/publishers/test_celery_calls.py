@@ -309,7 +309,7 @@ def test_a_call_whose_time_is_over_is_not_sent(
         add.apply_async((1, 2), expires=60)
     relay()
     assert [(call.status, call.last_error) for call in calls_in_table()] == [
-        (Status.DISCARDED, "it expired before it was sent"),
+        (Status.DISCARDED, "the message expired before it was sent"),
         (Status.PUBLISHED, ""),
     ]
     [(properties, _)] = rabbitmq.take(queue)
