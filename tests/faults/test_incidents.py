@@ -258,7 +258,7 @@ def test_the_broker_becomes_unreachable_while_nothing_is_sent(
         outbox = {**producer, "TOPOLOGY": {k: v for k, v in plant.settings.items() if k != "URL"}}
         outbox_settings(**outbox)
         workers.outbox_relay(outbox, **QUICKLY)
-        workers.outbox_consume(outbox, "--queue", plant.queue, **QUICKLY)
+        consumer = workers.outbox_consume(outbox, "--queue", plant.queue, **QUICKLY)
 
         def is_all_well() -> bool:
             stats = collect_status()
@@ -274,6 +274,8 @@ def test_the_broker_becomes_unreachable_while_nothing_is_sent(
         assert_told_everywhere("broker_unreachable")
 
         # A service without queues learns it from the relay alone.
+        consumer.kill()
+        ConsumerProcess.objects.all().delete()
         outbox_settings(TOPOLOGY={})
         assert collect_status().brokers == {}
         diagnosed("broker_unreachable", "error")

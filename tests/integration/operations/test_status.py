@@ -42,7 +42,6 @@ from django_outbox.operations.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, browse, hours, make
-from tests.support import deliveries
 from tests.support.messages import received
 from tests.support.plants import Plant, plant
 from tests.support.threads import wait_until
@@ -168,6 +167,7 @@ def test_the_diagnosis_of_a_running_consumer(report, expected):
 
 
 def test_a_killed_process_is_missing_until_it_is_replaced_but_a_stopped_one_is_not():
+    deliver(number=0)
     long_ago = {"started_at": timezone.now() - hours(2)}
     gone = {**long_ago, "seen_at": timezone.now() - MINUTE}
     process("running:1", long_ago)
@@ -232,7 +232,7 @@ def test_advice_follows_the_stored_cause_and_not_the_words_of_the_error(outbox_s
     outbox_settings(PUBLISHERS=local, MAX_ATTEMPTS=1)
     with isolated_registry():
         consumer("order.*", name="rejecting")(reject)
-        deliveries.send(1)
+        make("pending", topic="order.placed")
         Relay().drain()
     (group,) = collect_status().failures
     assert group.cause == Cause.HANDLER_REJECTED
