@@ -37,6 +37,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
+from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
 from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import (
@@ -357,6 +358,19 @@ class PostgreSQL(Database):
     @property
     def connection(self) -> DatabaseWrapper:
         return cast("DatabaseWrapper", connections[self.alias])
+
+    def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
+        """Return the time and the results, without letting PostgreSQL compile the statement.
+
+        On a large table, the planner overestimates the cost of these limited queries. It would then spend
+        seconds on JIT compilation, for a statement that runs in milliseconds.
+        """
+        with self.rolled_back(), self.connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT set_config('jit', 'off', TRUE),"
+                " set_config('max_parallel_workers_per_gather', '0', TRUE)"
+            )
+            return super().scalars(queries)
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:

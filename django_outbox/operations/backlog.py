@@ -31,12 +31,14 @@ from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDept
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.routing import CELERY_TASKS
 
-# Deliveries. Three statements read a limited number of rows for each destination.
+# Deliveries. Four statements read a limited number of rows for each destination.
 
 #: The maximum number of destinations that are shown. SQLite allows 500 parts in one UNION.
 _DESTINATIONS: Final = 400
 #: The maximum number of blocked deliveries that are counted, for all destinations together.
 _BLOCKED: Final = 20_000
+#: The number of dead deliveries of each destination from which the most frequent cause is taken.
+_CAUSES: Final = 100
 
 
 def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
@@ -53,7 +55,10 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
     pending = _by_destination(
         [_pending(each) for each in own], ("is_due", "was_tried"), "available_at"
     )
-    dead = _by_destination([_dead(each) for each in own], ("last_cause",), "id")
+    # The index alone answers the count. The causes need the rows, so only the latest are read.
+    dead = _by_destination([_dead(each, statistics.COUNTED + 1) for each in own], (), "id")
+    latest = [_dead(each, _CAUSES, "last_cause") for each in own]
+    causes = _by_destination(latest, ("last_cause",), "id")
     # No index lists the blocked deliveries of one destination.
     every_blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
     blocked = _by_destination([every_blocked.values("destination_id", "id")[:_BLOCKED]], (), "id")
@@ -74,7 +79,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
                 oldest=_age(due, stats.taken_at, alias),
                 retrying=_count(retrying, is_capped),
                 dead=_count(dead[pk], dead_number > statistics.COUNTED),
-                dead_cause=dead[pk][0].key[1] if dead[pk] else "",
+                dead_cause=causes[pk][0].key[1] if causes[pk] else "",
                 attached=len(stats.relays_alive) if kind == PUBLISHER else None,
             )
         )
@@ -96,9 +101,9 @@ def _pending(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
     return rows.values(*columns)[: statistics.COUNTED + 1]
 
 
-def _dead(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
+def _dead(deliveries: QuerySet[Any], most: int, *columns: str) -> QuerySet[Any, Any]:
     rows = deliveries.filter(status=DeliveryStatus.DEAD).order_by("-id")
-    return rows.values("destination_id", "last_cause", "id")[: statistics.COUNTED + 1]
+    return rows.values("destination_id", "id", *columns)[:most]
 
 
 def _by_destination(

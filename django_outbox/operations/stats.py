@@ -133,7 +133,7 @@ def _estimates(states: Mapping[str, _Query]) -> dict[str, Count]:
 GROUPS = 20
 HEAD = 100
 #: The maximum number of messages inspected per state. Above it, counts are flagged as estimates.
-GROUPED = 100_000
+GROUPED = 10_000
 
 
 @dataclass(frozen=True, slots=True)

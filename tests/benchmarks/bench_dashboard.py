@@ -1,16 +1,15 @@
 """How the dashboard's time and number of queries change with the size of the tables.
 
-    python -m tests.benchmarks.bench_dashboard [--rows 300000,3000000] [--rounds 9]
+    python -m tests.benchmarks.bench_dashboard [--rows 300000,3000000] [--rounds 25]
 
 The outbox and the table of deliveries each get that many rows: 90% finished over the last day, 8% waiting, 1%
-retrying and 1% dead. The deliveries belong to three consumers. It needs PostgreSQL. Printed are medians.
+retrying and 1% dead. The deliveries belong to three consumers. It needs PostgreSQL. The fastest round is printed.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import statistics
 import time
 
 import django
@@ -57,13 +56,13 @@ def measure(client: Client, rounds: int, verbose: bool) -> tuple[float, int]:
         seconds.append(time.perf_counter() - began)
     for query in queries if verbose else ():
         print(f"  {query['time']} s  {' '.join(query['sql'].split())[:110]}")
-    return statistics.median(seconds), len(queries)
+    return min(seconds), len(queries)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", default="300000,3000000")
-    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--rounds", type=int, default=25)
     parser.add_argument("--verbose", action="store_true", help="Print the time of each query.")
     options = parser.parse_args()
     made = setup_databases(

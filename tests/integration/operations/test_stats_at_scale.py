@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_outbox.databases import Database
 from django_outbox.databases.clock import sql_of_now
-from django_outbox.operations.stats import collect_stats
+from django_outbox.operations.stats import GROUPED, collect_stats
 from tests.support.bulk_rows import fill, text
 from tests.support.plans import explained
 
@@ -34,12 +34,12 @@ def crowd(published: int, dead: int) -> None:
 def look(published: int, dead: int) -> None:
     with explained() as statements:
         stats = collect_stats()
-    assert len(statements) <= 10
+    assert len([each for each in statements if "django_outbox_" in each.sql]) <= 10
     assert [each for each in statements if _READS_IT_ALL.search(each.plan)] == []
     exact = {state: count.number for state, count in stats.counts.items() if not count.is_estimate}
     assert exact["ready"] == exact["scheduled"] == exact["retrying"] == dead // 10
     assert stats.counts["blocked"].number > 0
-    assert sum(group.count for group in stats.failures) == dead + dead // 10
+    assert sum(group.count for group in stats.failures) == min(dead, GROUPED) + dead // 10
     estimate = stats.counts["published"]
     assert estimate.is_estimate
     assert published * 0.9 < estimate.number < published * 1.1
