@@ -91,7 +91,7 @@ class TestOrderedRabbitMQ(OnRabbitMQ):
         return replace(self.plant.topology, queues=(OrderedQueue(self.plant.queue),))
 
 
-@pytest.mark.thorough
+@pytest.mark.deep
 def test_celery_conforms(rabbitmq):
     """A worker changes Celery's global state and the logging, so it must not run in this process."""
     suite = Path(__file__).with_name("celery_conformance.py")
