@@ -388,6 +388,7 @@ def _one_of(choices: Collection[T], hint: str = "") -> Callable[[Any], T]:
 _WAKEUPS: tuple[Literal["auto", "notify", "poll"], ...] = ("auto", "notify", "poll")
 _PUBLISHED_BY = ("relay", "debezium")
 _SEEN_IN: tuple[Literal["table", "cache"], ...] = ("table", "cache")
+_DEAD_LETTERS_IN: tuple[Literal["broker", "table"], ...] = ("broker", "table")
 _OUTSIDE_TRANSACTION: tuple[Literal["send", "enqueue", "error"], ...] = ("send", "enqueue", "error")
 #: The converter for each simple setting. The matching attribute of ``OutboxSettings`` is the
 #: setting's name in lower case.
@@ -575,6 +576,9 @@ def _consumers(reader: SettingsReader) -> ConsumerSettings:
         retry=_retry(reader, default.retry),
         seen_in=reader.read("SEEN_IN", _one_of(_SEEN_IN, cache_hint), default.seen_in),
         cache=reader.read("CACHE", text, default.cache),
+        dead_letters_in=reader.read(
+            "DEAD_LETTERS_IN", _one_of(_DEAD_LETTERS_IN), default.dead_letters_in
+        ),
         consumer_timeout=reader.read("CONSUMER_TIMEOUT", _duration, default.consumer_timeout),
     )
     reader.find_unknown()

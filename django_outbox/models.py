@@ -27,6 +27,7 @@ __all__ = [
     "CallState",
     "CapturedMessage",
     "ConsumerProcess",
+    "DeadLetterStatus",
     "Delivery",
     "DeliveryQuerySet",
     "DeliveryStatus",
@@ -40,6 +41,7 @@ __all__ = [
     "RelayProcess",
     "RelayProcessQuerySet",
     "Status",
+    "StoredDeadLetter",
     "StoredResponse",
     "TaskRun",
 ]
@@ -799,6 +801,55 @@ SILENCE = timedelta(seconds=60)
 #: How long the row of a relay is kept after its last heartbeat.
 REMEMBERED = timedelta(days=1)
 _ALIVE = models.Q(stopped_at=None, seen_at__gt=DatabaseNow() - SILENCE)
+
+
+class DeadLetterStatus(models.TextChoices):
+    """The status of a dead letter that was moved from a broker to the database."""
+
+    DEAD = "dead", _("dead")
+    REQUEUED = "requeued", _("requeued")
+    DISCARDED = "discarded", _("discarded")
+
+
+class StoredDeadLetter(models.Model):
+    """A message that was moved from a broker's dead-letter queue to the database.
+
+    After a requeue or a discard, the row stays without its content until it is pruned.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    # Identifies the broker's message, so that a redelivery adds no row.
+    fingerprint = ExactCharField(max_length=64, unique=True)
+    # The broker's alias and its dead-letter queue, as "alias:queue".
+    queue = ExactCharField(_("dead-letter queue"), max_length=400)
+    original_queue = UnicodeTextField(_("queue"), blank=True)
+    message_id = models.UUIDField(_("message id"), db_index=True)
+    topic = ExactCharField(_("topic"), max_length=255, blank=True)
+    reason = UnicodeTextField(_("reason"), blank=True)
+    cause = models.CharField(_("cause"), max_length=CAUSE_LENGTH, blank=True)
+    status = models.CharField(
+        _("status"), max_length=10, choices=DeadLetterStatus, default=DeadLetterStatus.DEAD
+    )
+    # The message's bytes in Base64, or {"$encrypted": <JWE>} of the same.
+    content = models.JSONField(null=True, blank=True)
+    # How often the broker has delivered it. A requeue marks the row only if this has not changed.
+    arrivals = models.IntegerField(default=1)
+    dead_at = models.DateTimeField(_("dead-lettered at"))
+    # When the row got its status. The retention period starts then.
+    changed_at = models.DateTimeField(_("changed at"))
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        default_permissions = ()
+        verbose_name = _("stored dead letter")
+        verbose_name_plural = _("stored dead letters")
+        indexes = [
+            models.Index(name="django_outbox_letter_queue", fields=["status", "queue", "id"]),
+            models.Index(name="django_outbox_letter_changed", fields=["status", "changed_at"]),
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.topic} {self.message_id}"
 
 
 class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):

@@ -67,6 +67,8 @@ class ConsumerSettings:
     seen_in: Literal["table", "cache"] = "table"
     cache: str = "default"
     """The alias in ``CACHES`` to use if ``seen_in`` is ``"cache"``."""
+    dead_letters_in: Literal["broker", "table"] = "broker"
+    """With ``"table"``, consumer processes move the brokers' dead letters to the database."""
     consumer_timeout: timedelta = timedelta(minutes=30)
     """How long RabbitMQ waits for an acknowledgement. It mirrors RabbitMQ's setting of this name.
     """
