@@ -100,7 +100,8 @@ class SendsHeartbeats(bootsteps.StartStopStep):
     def stop(self, worker: Any) -> None:
         self._running.close()
 
-    terminate = stop
+    def terminate(self, worker: Any) -> None:
+        self._running.close()
 
     def _note_failure(self, failed: Failed, **kwargs: Any) -> None:
         self._failure.found = failed.cause, failed.reason[:_REASON_LENGTH]

@@ -113,7 +113,8 @@ def _lag(client: Consumer, topics: Sequence[str]) -> int | None:
         places += [TopicPartition(topic, number) for number in partitions]
     lag = 0
     for place in client.committed(places, _TIMEOUT):
-        marks = client.get_watermark_offsets(place, _TIMEOUT)
+        # The client's type hints omit that it returns None after a timeout.
+        marks: tuple[int, int] | None = client.get_watermark_offsets(place, _TIMEOUT) or None
         if marks is None:
             return None
         # The offset is negative if the group has committed none, and it then starts at the first record.

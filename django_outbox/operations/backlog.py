@@ -98,7 +98,8 @@ def _pending(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
         is_due=flag(Q(available_at__lte=DatabaseNow())), was_tried=flag(Q(attempts__gt=0))
     )
     columns = ("destination_id", "available_at", "is_due", "was_tried")
-    return rows.values(*columns)[: statistics.COUNTED + 1]
+    first: QuerySet[Any, Any] = rows.values(*columns)[: statistics.COUNTED + 1]
+    return first
 
 
 def _dead(deliveries: QuerySet[Any], most: int, *columns: str) -> QuerySet[Any, Any]:
