@@ -30,6 +30,8 @@ MOST = 20
 class EraseMixin:
     """A ``ModelAdmin`` mixin that adds the action "Erase the selected persons".
 
+    Import it from ``django_outbox.encryption.admin``.
+
     The action requires the permission ``django_outbox_encryption.erase_subject``. It shows what
     will be erased, and asks for confirmation.
 
