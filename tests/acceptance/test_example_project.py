@@ -72,6 +72,33 @@ def test_a_repeated_webhook_from_stripe_causes_one_receipt(tmp_path: Path) -> No
     assert manage_well("shell", "-c", STRIPE, **variables).count("Subject: Receipt for") == 1
 
 
+WEBHOOK = """
+from contextlib import closing
+from django_outbox import webhooks
+from example_project.billing.demo import draft
+from example_project.billing.services import issue_invoice
+from tests.support.threads import wait_until
+from tests.support.webhooks import Receiver
+
+with closing(Receiver()) as receiver:
+    invoice = draft()
+    webhooks.create_endpoint(owner=invoice.customer, url=receiver.url(), topics=["invoice.*"])
+    issue_invoice(invoice.pk)
+    wait_until(lambda: receiver.requests, "the webhook arrives")
+    print(receiver.requests[0].data["customer"])
+"""
+
+
+def test_an_issued_invoice_reaches_its_customers_endpoint(tmp_path: Path) -> None:
+    variables = {
+        "DATABASE_URL": f"sqlite:///{tmp_path / 'db.sqlite3'}",
+        "SEND_WEBHOOKS": "true",
+        "OUTBOX_PUBLISH_ON_COMMIT": "true",
+    }
+    manage_well("migrate", **variables)
+    assert "{'id': 1}" in manage_well("shell", "-c", WEBHOOK, **variables)
+
+
 def test_the_example_passes_its_tests_on_postgresql() -> None:
     services.require(services.POSTGRESQL_URL, "PostgreSQL")
     # Django makes a database of its own for the tests: this name with "test_" before it.

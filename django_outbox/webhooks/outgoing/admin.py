@@ -454,7 +454,8 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
         for pk, message_id in sorted(pairs):
             with suppress(ValidationError):  # The endpoint is disabled.
                 if pk in endpoints and api.resend_event(endpoints[pk], message_id):
-                    self.log_change(request, endpoints[pk], f"{gettext('Resend')} {message_id}")
+                    resent: Any = endpoints[pk]  # The entry belongs in the endpoint's history.
+                    self.log_change(request, resent, f"{gettext('Resend')} {message_id}")
                     count += 1
         if count:
             text = ngettext("%(count)d event is queued.", "%(count)d events are queued.", count)

@@ -51,9 +51,17 @@ class AttemptRecord:
     @classmethod
     def of(cls, endpoint_id: int, message: Message, number: int, result: Result) -> AttemptRecord:
         """Return the record of a request's result."""
-        timing = result.started_at, result.duration
-        outcome = result.status, str(result.error or ""), result.response
-        return cls(endpoint_id, message.id, message.topic, number, *timing, *outcome)
+        return cls(
+            endpoint_id,
+            message.id,
+            message.topic,
+            number,
+            result.started_at,
+            result.duration,
+            result.status,
+            str(result.error or ""),
+            result.response,
+        )
 
 
 def log_attempts(

@@ -131,7 +131,7 @@ class Dispatcher:
                 self._adapt(channel, result)
                 self.results.append(Sent(target, job.delivery, result))
         finally:
-            channel.tasks.discard(asyncio.current_task())  # type: ignore[arg-type]  # never None here
+            channel.tasks.discard(asyncio.current_task())
             if not channel.tasks or target.ordered:
                 self._wake()
 

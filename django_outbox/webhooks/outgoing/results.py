@@ -110,7 +110,7 @@ def _update_health(alias: str, sent: Sequence[Sent]) -> None:
         by_endpoint[each.target.id].append(each)
     settings, endpoints = webhook_settings(), Endpoint.objects.using(alias)
     rows = endpoints.filter(pk__in=by_endpoint, state=EndpointState.ACTIVE).select_for_update()
-    columns = ("pk", "revision", "owner", "tenant", DatabaseNow(), *_HEALTH)
+    columns: tuple[Any, ...] = ("pk", "revision", "owner", "tenant", DatabaseNow(), *_HEALTH)
     updates = defaultdict(list)
     for pk, revision, owner, tenant, now, *stored in rows.order_by("pk").values_list(*columns):
         # An answer from the URL before a change says nothing about the URL after it.

@@ -96,7 +96,9 @@ class WebhookStatus(StatusExtension):
         """Yield the number of endpoints in each state, and the two waiting times."""
         if (figures := stats.extra.get(_KEY)) is None:
             return
-        counts = {(state,): figures.endpoints[state] for state in _STATES}
+        counts: dict[tuple[str, ...], int] = {
+            (state,): figures.endpoints[state] for state in _STATES
+        }
         yield Gauge("webhook_endpoints", "Webhook endpoints, by state.", ("state",), counts)
         text = "The longest time for which a due webhook endpoint has waited for a sender."
         yield Gauge("webhook_unserved_seconds", text, (), {(): figures.unserved.total_seconds()})

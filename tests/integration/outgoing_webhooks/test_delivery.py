@@ -13,13 +13,18 @@ from sentry_sdk.integrations.aiohttp import AioHttpIntegration
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from django_outbox import enqueue, webhooks
+from django_outbox.encryption.erasure import erase
+from django_outbox.event_types.registry import event_type, find_event_type
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Attempt, DeclaredEvent
 from django_outbox.webhooks.outgoing.publisher import store_declarations
 from tests.conftest import EVERY_DATABASE
+from tests.integration.erasure.conftest import rings
 from tests.support.webhooks import OUTBOX, place, send
+
+__all__ = ["rings"]
 
 PERSON = {
     "account": "a",
@@ -190,6 +195,15 @@ def test_a_revoked_grant_applies_to_waiting_events(endpoint, receiver):
     webhooks.update_endpoint(made, personal_fields=[])
     send()
     assert "email" not in receiver.requests[0].data
+
+
+def test_the_fields_of_an_erased_person_are_sent_as_null(endpoint, receiver, rings):
+    definition = find_event_type("person.added", 1).definition
+    event_type("person.added", subject=("customer", "/account"))(definition)
+    endpoint(personal_fields=["/email"])
+    add_person(), send()
+    add_person(), erase("customer:a"), send()
+    assert [each.data["email"] for each in receiver.requests] == [PERSON["email"], None]
 
 
 def test_a_corrupt_field_or_a_missing_message_stops_no_other_event(endpoint, receiver):
