@@ -26,11 +26,13 @@ class OutboxConfig(AppConfig):
         from django_outbox.checks import register_checks
         from django_outbox.deliveries.destinations import store_after_migrate
         from django_outbox.mail import mailers
+        from django_outbox.operations import audit
 
         log_safety.install()
         derive_routes(mailers.mail_routes, *mailers.SETTING_NAMES)
         register_checks()
         post_migrate.connect(store_after_migrate, sender=self)
+        audit.install()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit
 

@@ -547,6 +547,7 @@ def _retention(reader: SettingsReader) -> Retention:
         discarded=reader.read("discarded", _kept_for, default.discarded),
         dead=reader.read("dead", _kept_for, default.dead),
         processed=reader.read("processed", _kept_for, default.processed),
+        audit=reader.read("audit", _kept_for, default.audit),
     )
     reader.find_unknown()
     return retention

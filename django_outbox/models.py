@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models
@@ -24,6 +24,9 @@ from django_outbox.routing import Kind
 
 __all__ = [
     "AggregateCursor",
+    "AuditEntry",
+    "AuditOrigin",
+    "AuditOutcome",
     "CallState",
     "CapturedMessage",
     "ConsumerProcess",
@@ -962,3 +965,63 @@ class ConsumerProcess(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+# What operators have done. See operations/audit.py.
+
+
+class AuditOrigin(models.TextChoices):
+    """Where an operator started an action."""
+
+    ADMIN = "admin", _("admin")
+    COMMAND = "command", _("command")
+    PYTHON = "python", _("code")
+
+
+class AuditOutcome(models.TextChoices):
+    """How an operator's action ended."""
+
+    UNFINISHED = "unfinished", _("unfinished")
+    DONE = "done", _("done")
+    PARTIAL = "partial", _("partly done")
+    CANCELLED = "cancelled", _("cancelled")
+    FAILED = "failed", _("failed")
+
+
+class AuditEntry(models.Model):
+    """One action of an operator. The row is written before the action starts and updated afterwards."""
+
+    id = models.BigAutoField(primary_key=True)
+    # The confirmation form chooses the key, so that posting the form twice starts only one action.
+    key = models.UUIDField(unique=True, default=uuid4, editable=False)
+    # The active tenant, if tenants share this table.
+    tenant = ExactCharField(_("tenant"), max_length=255, blank=True)
+    origin = models.CharField(_("started from"), max_length=10, choices=AuditOrigin)
+    actor = UnicodeTextField(_("who"), blank=True)
+    user_id = ExactCharField(_("user id"), max_length=255, blank=True)
+    action = models.CharField(_("action"), max_length=50)
+    selection = UnicodeTextField(_("selection"), blank=True)
+    reason = UnicodeTextField(_("reason"), blank=True)
+    count = models.BigIntegerField(_("count"), default=0)
+    skipped = models.BigIntegerField(_("skipped"), default=0)
+    outcome = models.CharField(
+        _("outcome"), max_length=10, choices=AuditOutcome, default=AuditOutcome.UNFINISHED
+    )
+    details = UnicodeTextField(_("details"), blank=True)
+    started_at = models.DateTimeField(_("started at"))
+    updated_at = models.DateTimeField(_("updated at"))
+    # What a bulk action in the admin has left to do, and until when a request is working on it.
+    # See operations/bulk.py.
+    plan = models.JSONField(null=True, blank=True, editable=False)
+    steps = models.IntegerField(default=0, editable=False)
+    busy_until = models.DateTimeField(null=True, blank=True, editable=False)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("audit entry")
+        verbose_name_plural = _("audit log")
+        default_permissions = ("view",)
+        indexes = (models.Index(fields=("updated_at",), name="django_outbox_audit_updated"),)
+
+    def __str__(self) -> str:
+        return f"{self.action} #{self.pk}"

@@ -49,6 +49,7 @@ class Retention:
     discarded: timedelta | None = timedelta(days=30)
     dead: timedelta | None = None
     processed: timedelta | None = timedelta(days=7)
+    audit: timedelta | None = timedelta(days=365)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from django.contrib import admin
 from django.contrib.admin import AdminSite
 
+from django_outbox.admin.audit_log import AuditEntryAdmin
 from django_outbox.admin.calls import ExternalCallAdmin
 from django_outbox.admin.consumer_processes import ConsumerProcessAdmin
 from django_outbox.admin.destinations import DestinationAdmin
@@ -17,6 +18,7 @@ from django_outbox.admin.inbox import (
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.models import (
     AggregateCursor,
+    AuditEntry,
     ConsumerProcess,
     Destination,
     ExternalCall,
@@ -28,6 +30,7 @@ from django_outbox.models import (
 
 __all__ = [
     "AggregateCursorAdmin",
+    "AuditEntryAdmin",
     "ConsumerProcessAdmin",
     "DestinationAdmin",
     "ExternalCallAdmin",
@@ -54,6 +57,7 @@ def register(site: AdminSite) -> None:
     site.register(ExternalCall, ExternalCallAdmin)
     site.register(StoredResponse, StoredResponseAdmin)
     site.register(AggregateCursor, AggregateCursorAdmin)
+    site.register(AuditEntry, AuditEntryAdmin)
 
 
 register(admin.site)

@@ -1,0 +1,74 @@
+"""The read-only admin for the audit log, which shows what operators have done."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.contrib import admin
+from django.db.models import QuerySet
+from django.http import HttpRequest
+from django.utils.html import format_html
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.admin.base import ReadOnlyAdmin
+from django_outbox.models import AuditEntry
+from django_outbox.operations.audit import ACTION_LABELS, entries
+
+
+class ActionFilter(admin.SimpleListFilter):
+    """A filter that offers the known actions without reading the table."""
+
+    title = _("action")
+    parameter_name = "what"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+        """Return each action's code and name."""
+        return [(code, str(label)) for code, label in ACTION_LABELS.items()]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        """Return the entries of the chosen action."""
+        if self.value() is None:
+            return queryset
+        is_known = self.value() in ACTION_LABELS
+        return queryset.filter(action=self.value()) if is_known else queryset.none()
+
+
+class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
+    """The admin that lists the actions of all operators, newest first."""
+
+    list_display = ("started_at", "who", "what", "selection", "reason", "count", "result")
+    list_filter = ("outcome", "origin", ActionFilter)
+    lookups = frozenset({"outcome__exact", "origin__exact", "what"})
+    ordering = ("-id",)
+    fields = (
+        *("what", "selection", "reason", "who", "user_id", "tenant", "started_at", "updated_at"),
+        *("count", "skipped", "result", "details"),
+    )
+    readonly_fields = ("who", "what", "result")
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[AuditEntry]:
+        """Return the entries that the active tenant may see."""
+        return entries()
+
+    def has_view_permission(self, request: HttpRequest, obj: AuditEntry | None = None) -> bool:
+        """Return whether the user may view either the audit log or the outbox's messages."""
+        return self.may(request, "view") or request.user.has_perm(
+            "django_outbox.view_outboxmessage"
+        )
+
+    @admin.display(description=_("who"))
+    def who(self, row: AuditEntry) -> str:
+        """Return the operator's name, and where the action was started."""
+        html = '{} <span class="outbox-note">({})</span>'
+        return format_html(html, row.actor, row.get_origin_display())
+
+    @admin.display(description=_("action"))
+    def what(self, row: AuditEntry) -> str:
+        """Return the translated name of the action."""
+        return str(ACTION_LABELS.get(row.action, row.action))
+
+    @admin.display(description=_("outcome"))
+    def result(self, row: AuditEntry) -> str:
+        """Return the outcome as a badge."""
+        html = '<span class="outbox-state outbox-outcome-{}">{}</span>'
+        return format_html(html, row.outcome, row.get_outcome_display())

@@ -1,0 +1,38 @@
+"""Announce what operators do with keys and personal data, so that another app can keep an audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from django.dispatch import Signal
+
+if TYPE_CHECKING:
+    from django.http import HttpRequest
+
+#: Sent before an action starts, with ``report`` and ``request``. A receiver returns a context manager,
+#: inside which the action then runs.
+action_starting = Signal()
+
+
+@dataclass(slots=True)
+class Report:
+    """The description of an action. The action fills in the results."""
+
+    action: str
+    selection: str
+    """What the action applies to. This must not identify a person."""
+    count: int = 0
+    skipped: int = 0
+
+
+@contextmanager
+def audited(action: str, selection: str, request: HttpRequest | None = None) -> Iterator[Report]:
+    """Announce the action that runs in this block. Without a request, it belongs to a command."""
+    report = Report(action, selection)
+    with ExitStack() as stack:
+        for _receiver, manager in action_starting.send(Report, report=report, request=request):
+            stack.enter_context(manager)
+        yield report

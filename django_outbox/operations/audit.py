@@ -1,0 +1,218 @@
+"""The audit log, which has one entry for each action of an operator. See docs/decisions/bulk-actions.md."""
+
+from __future__ import annotations
+
+import getpass
+import logging
+import os
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from django.db import Error as DatabaseError
+from django.db import connections, transaction
+from django.db.models import QuerySet
+from django.utils import translation
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.encryption.audit import Report, action_starting
+from django_outbox.encryption.locations import has_table
+from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
+from django_outbox.operations.prune import register_expired
+from django_outbox.operations.selection import Selection
+from django_outbox.tenants import sharing_tenant
+from django_outbox.text import printable, shortened
+
+if TYPE_CHECKING:
+    from django.http import HttpRequest
+    from django_stubs_ext import StrOrPromise
+
+logger = logging.getLogger(__name__)
+
+#: The maximum number of characters that are stored of each text.
+_LONGEST: Final = 1_000
+_HIDDEN: Final = "…"
+
+#: The name that the admin shows for each action. The keys are stored, so they must not change.
+ACTION_LABELS: dict[str, StrOrPromise] = {
+    "messages.requeue": _("Requeue messages"),
+    "messages.discard": _("Discard messages"),
+    "messages.replay": _("Replay messages"),
+    "messages.import": _("Import messages"),
+    "messages.prune": _("Delete expired rows"),
+    "messages.reveal": _("Reveal personal data"),
+    "dead_letters.requeue": _("Requeue dead letters"),
+    "dead_letters.discard": _("Discard dead letters"),
+    "dead_letters.move": _("Move dead letters to the table"),
+    "dead_letters.reveal": _("Reveal personal data of a dead letter"),
+    "calls.resolve": _("Resolve external calls"),
+    "consumers.remove": _("Remove a stored consumer"),
+    "consumers.remove_patterns": _("Remove patterns of a stored consumer"),
+    "pause": _("Pause"),
+    "resume": _("Resume"),
+}
+
+
+def name_actions(labels: Mapping[str, StrOrPromise]) -> None:
+    """Add the names that the admin shows for the actions of another app."""
+    ACTION_LABELS.update(labels)
+
+
+@dataclass(frozen=True, slots=True)
+class Actor:
+    """Who performs an action."""
+
+    name: str
+    origin: AuditOrigin = AuditOrigin.PYTHON
+    user_id: str = ""
+
+    @classmethod
+    def of_request(cls, request: HttpRequest) -> Actor:
+        """Return the user who is logged in to the admin."""
+        return cls(request.user.get_username(), AuditOrigin.ADMIN, str(request.user.pk))
+
+    @classmethod
+    def of_command(cls) -> Actor:
+        """Return the account that runs this process, or the one that used ``sudo``, and the host."""
+        try:
+            account = os.environ.get("SUDO_USER") or getpass.getuser()
+        except (KeyError, OSError):  # A container may run with a user id that has no name.
+            account = "?"
+        return cls(f"{account}@{socket.gethostname()}", AuditOrigin.COMMAND)
+
+
+def described(selection: Selection) -> str:
+    """Describe a selection in English, without the typed values that could identify a person."""
+    hidden = {
+        name: _HIDDEN
+        for name in ("aggregate_id", "correlation_id", "error")
+        if getattr(selection, name)
+    }
+    with translation.override(None):
+        return replace(selection, **hidden).describe()  # type: ignore[arg-type]
+
+
+def entries() -> QuerySet[AuditEntry]:
+    """Return the entries that the active tenant may see, or all entries if no tenant is active."""
+    rows = AuditEntry.objects.using(outbox_alias())
+    tenant = sharing_tenant(AuditEntry)
+    return rows if tenant is None else rows.filter(tenant=tenant[:255])
+
+
+def new_entry(action: str, selection: Selection | str, by: Actor, reason: str = "") -> AuditEntry:
+    """Return an entry that has not been saved yet."""
+    return AuditEntry(
+        tenant=(sharing_tenant(AuditEntry) or "")[:255],
+        origin=by.origin,
+        actor=storable(by.name),
+        user_id=by.user_id[:255],
+        action=action,
+        selection=storable(selection if isinstance(selection, str) else described(selection)),
+        reason=storable(reason),
+    )
+
+
+def storable(text: str) -> str:
+    """Return the text as one line of limited length that every database accepts."""
+    return shortened(printable(text), _LONGEST)
+
+
+def now() -> datetime:
+    """Return the time of the audit log's database, in the form in which it is stored."""
+    alias = outbox_alias()
+    return as_parameter(read_clock(alias), connections[alias])
+
+
+@contextmanager
+def audited(
+    action: str, selection: Selection | str, *, by: Actor | None = None, reason: str = ""
+) -> Iterator[AuditEntry]:
+    """Record the action that runs in this block as one entry of the audit log.
+
+    Set ``count`` on the yielded entry, and optionally ``skipped``, ``details`` and ``outcome``. If the block
+    raises an exception, the entry records its class. If the process is killed, the entry stays unfinished.
+
+    If the entry cannot be written, an action in the admin does not run. Any other action runs and logs
+    a warning, because commands are needed most when the database is in trouble.
+
+    :param action: A key of ``ACTION_LABELS``.
+    :param selection: What the action applies to. A string must not contain personal data.
+    :param by: Who acts. The default is the account that runs this command.
+    :param reason: The operator's reason.
+    """
+    entry = new_entry(action, selection, by or Actor.of_command(), reason)
+    alias = outbox_alias()
+    is_written = _save(entry, alias, must=entry.origin == AuditOrigin.ADMIN)
+    try:
+        yield entry
+    except KeyboardInterrupt:
+        entry.outcome = AuditOutcome.CANCELLED
+        raise
+    except BaseException as error:
+        if entry.outcome == AuditOutcome.UNFINISHED:
+            # The exception's text may contain personal data.
+            entry.outcome, entry.details = AuditOutcome.FAILED, type(error).__name__
+        raise
+    else:
+        if entry.outcome == AuditOutcome.UNFINISHED:
+            entry.outcome = AuditOutcome.PARTIAL if entry.skipped else AuditOutcome.DONE
+    finally:
+        if is_written:
+            _save(entry, alias)
+
+
+def _save(entry: AuditEntry, alias: str, *, must: bool = False) -> bool:
+    """Save the entry and return True. If that fails, raise the error if ``must`` is set, or else log it."""
+    connection = connections[alias]
+    try:
+        # The savepoint keeps the caller's transaction usable if the table is missing.
+        with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
+            entry.updated_at = as_parameter(read_clock(alias), connection)
+            if entry.pk is None:
+                entry.started_at = entry.updated_at
+            entry.details = storable(entry.details)
+            entry.save(using=alias)
+    except DatabaseError as error:
+        if must:
+            raise
+        logger.warning(
+            "The action %s by %s could not be written to the audit log (%s). Check that the"
+            " database %r is reachable and migrated.",
+            entry.action,
+            entry.actor,
+            type(error).__name__,
+            alias,
+            extra={"event": "audit_failed", "action": entry.action, "database": alias},
+        )
+        return False
+    return True
+
+
+def install() -> None:
+    """Make pruning delete old entries, and record the actions of the encryption app."""
+    register_expired("audit_entries", _expired)
+    action_starting.connect(_record_report)
+
+
+def _expired(alias: str) -> QuerySet[AuditEntry] | None:
+    age = outbox_settings().retention.audit
+    if age is None or not has_table(AuditEntry, alias):
+        return None
+    old = AuditEntry.objects.using(alias).filter(updated_at__lt=DatabaseNow() - age)
+    return old.order_by("updated_at")
+
+
+@contextmanager
+def _record_report(report: Report, request: HttpRequest | None, **kwargs: Any) -> Iterator[None]:
+    by = None if request is None else Actor.of_request(request)
+    with audited(report.action, report.selection, by=by) as entry:
+        try:
+            yield
+        finally:
+            entry.count, entry.skipped = report.count, report.skipped
