@@ -255,7 +255,7 @@ _SEPARATOR = "#ob1#"
 _KEY_ID = {
     "postgresql": "SUBSTR({value}, STRPOS({value}, '{prefix}') + {skip}, {length})",
     "sqlite": "SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length})",
-    # ASCII text can be compared with and appended to text of any collation.
+    # ASCII text can be compared with text of any collation.
     "mysql": "CONVERT(SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length}) USING ascii)",
 }
 
@@ -272,7 +272,7 @@ def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[s
     table = connection.ops.quote_name(SubjectKey._meta.db_table)
     row = f"FROM {table} outbox_key WHERE outbox_key.id = {key_id}"
     if connection.vendor == "mysql":
-        wrapped = f"CONVERT(CONCAT('{_SEPARATOR}', outbox_key.wrapped) USING ascii)"
+        wrapped = f"CONCAT('{_SEPARATOR}', outbox_key.wrapped)"
         both = f"CONCAT({sql}, COALESCE((SELECT {wrapped} {row}), ''))"
     else:
         both = f"({sql} || COALESCE((SELECT '{_SEPARATOR}' || outbox_key.wrapped {row}), ''))"

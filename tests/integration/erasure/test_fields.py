@@ -253,3 +253,16 @@ def test_a_subject_has_one_spelling():
 def test_an_invalid_subject_is_refused(given):
     with pytest.raises(InvalidSubject):
         Subject.of(given)
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_a_column_may_have_another_collation_than_the_keys():
+    nurse()
+    change = "ALTER TABLE clinic_nurse MODIFY text longtext {}"
+    with connection.cursor() as cursor:
+        try:
+            for collation in ("utf8mb4_turkish_ci", "latin1_swedish_ci"):
+                cursor.execute(change.format(f"COLLATE {collation}"))
+                assert queries(lambda: Nurse.objects.distinct().get().text) == ("night shift", 1)
+        finally:
+            cursor.execute(change.format(""))
