@@ -26,9 +26,10 @@ class OutboxConfig(AppConfig):
         from django_outbox.checks import register_checks
         from django_outbox.deliveries.destinations import store_after_migrate
         from django_outbox.mail import mailers
-        from django_outbox.operations import audit
+        from django_outbox.operations import audit, dead_letter_status
 
         log_safety.install()
+        dead_letter_status.install()
         derive_routes(mailers.mail_routes, *mailers.SETTING_NAMES)
         register_checks()
         post_migrate.connect(store_after_migrate, sender=self)
@@ -45,10 +46,15 @@ class OutboxConfig(AppConfig):
         if apps.is_installed("django_outbox.encryption"):
             from django_outbox.encryption.rotation import register_source
             from django_outbox.operations import erasure
-            from django_outbox.operations.answer_reencryption import OutcomeSource, ResponseSource
+            from django_outbox.operations.answer_reencryption import (
+                DeadLetterSource,
+                OutcomeSource,
+                ResponseSource,
+            )
             from django_outbox.operations.reencryption import PayloadSource
 
             register_source(PayloadSource())
             register_source(ResponseSource())
             register_source(OutcomeSource())
+            register_source(DeadLetterSource())
             erasure.install()

@@ -19,10 +19,13 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.actions import ReasonForm, chosen_ids
-from django_outbox.admin.audit import audit_rows
+from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.inbox import ByMessageId
+from django_outbox.exceptions import OutboxError
 from django_outbox.idempotency.calls import idempotency_key, resolve
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
+from django_outbox.operations.dead_letters import shortfall
+from django_outbox.operations.dead_letters_of_calls import requeue_for
 from django_outbox.operations.selection import every_message
 
 if TYPE_CHECKING:
@@ -71,7 +74,7 @@ class OutcomeField(forms.JSONField):
 class ResolveForm(ReasonForm):
     """A form that asks whether the external calls took effect and what value they returned."""
 
-    field_order = ("effect", "outcome", "reason")
+    field_order = ("effect", "outcome", "requeue", "reason")
 
     effect = forms.ChoiceField(
         label=_("Did the call take effect?"),
@@ -96,6 +99,14 @@ class ResolveForm(ReasonForm):
             " delivered again. If you leave the field empty, the consumer receives None."
         ),
         widget=forms.Textarea(attrs={"rows": 3, "class": "vLargeTextField"}),
+    )
+    requeue = forms.BooleanField(
+        label=_("Requeue the dead letter"),
+        required=False,
+        help_text=_(
+            "If the consumer has dead-lettered the call's message, deliver it again so that the"
+            " consumer can finish processing it."
+        ),
     )
 
 
@@ -200,6 +211,8 @@ def resolve_page(
     form = ResolveForm(request.POST if "confirmed" in request.POST else None)
     if len(calls) > 1:
         del form.fields["outcome"]  # each has its own
+    if not request.user.has_perm("django_outbox.requeue_outboxmessage"):
+        del form.fields["requeue"]
     if not form.is_valid():
         keys = [(call, idempotency_key(call.message_id, call.name)) for call in calls]
         context = {"title": gettext("Did the call take effect?"), "calls": keys, "form": form}
@@ -216,6 +229,32 @@ def resolve_page(
         " processing them.",
         number,
     )
+    if form.cleaned_data.get("requeue") and _requeue(admin, request, calls, reason):
+        words = ngettext("%d call resolved.", "%d calls resolved.", number)
     admin.message_user(request, words % number, messages.SUCCESS)
     back = admin.page_address(calls[0].pk) if len(calls) == 1 else admin.list_address()
     return HttpResponseRedirect(back)
+
+
+def _requeue(
+    admin: ExternalCallAdmin, request: HttpRequest, calls: list[ExternalCall], reason: str
+) -> int:
+    """Requeue the dead letters of the calls, tell the user the result, and return their number."""
+    which = ", ".join(f"{call.consumer}: {call.message_id}" for call in calls)
+    audit_selection(request, which, gettext("Requeue"), reason)
+    try:
+        visits = requeue_for(calls)
+    except OutboxError as error:
+        admin.message_user(request, str(error), messages.ERROR)
+        return 0
+    for queue, visit in visits.items():
+        if problem := shortfall(queue, visit):
+            admin.message_user(request, problem, messages.ERROR)
+        elif visit.seen < visit.total:
+            words = gettext("Only the first %(number)d dead letters in %(queue)s were searched.")
+            values = {"number": visit.seen, "queue": queue}
+            admin.message_user(request, words % values, messages.WARNING)
+    number = sum(visit.requeued for visit in visits.values())
+    words = ngettext("%d dead letter requeued.", "%d dead letters requeued.", number)
+    admin.message_user(request, words % number, messages.SUCCESS if number else messages.WARNING)
+    return number

@@ -25,12 +25,14 @@ from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
+from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.consumers.dead_letters import Decision
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
 from django_outbox.exceptions import OutboxError
 from django_outbox.messages import Message
+from django_outbox.operations.dead_letter_queues import ON_BROKER
 from django_outbox.operations.dead_letter_stores import AllDeadLetters
 from django_outbox.operations.dead_letters import SearchableStore, content, shortfall
 from django_outbox.operations.selection import Selection
@@ -66,6 +68,12 @@ class LetterForm(FilterForm):
 
     queue = forms.CharField(required=False)
     id = forms.UUIDField(required=False)
+    cause = forms.CharField(required=False, max_length=CAUSE_LENGTH, label=gettext_lazy("Cause"))
+
+    def selection(self) -> Selection | None:
+        """Return the selection that the filters describe, or None if one of them is invalid."""
+        found = super().selection()
+        return found and replace(found, cause=self.cleaned_data["cause"])
 
 
 #: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
@@ -90,7 +98,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         ],
     }
     try:
-        stores = AllDeadLetters(needs_database=True)
+        stores = AllDeadLetters(needs_database=True, is_bounded=True)
         queues = stores.queues()
         if selection is not None and queues:
             queue = form.cleaned_data["queue"] or stores.first_with_letters() or queues[0]
@@ -105,7 +113,8 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             if letter_id:
                 selection = replace(selection, message_ids=(letter_id,))
             # Add the links to the other queues first, so that they appear even if this one fails.
-            context |= {"queue": queue, "numbers": stores.count(queues)}
+            context |= {"queue": queue, "numbers": _tabs(stores, queue)}
+            context["waits_for_move"] = queue.endswith(ON_BROKER)
             context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
             if found.is_paged:
                 context["shown_at"] = read_clock(outbox_alias()).isoformat()
@@ -121,6 +130,15 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         # The error is safe to show: it names queues, hosts and settings, but no message data.
         context["problem"] = str(error)
     return admin.respond(request, "dead_letters.html", context, is_personal=revealed)
+
+
+def _tabs(stores: AllDeadLetters, current: str) -> dict[str, int | None]:
+    """Count each queue's dead letters. Omit a broker's queue if all of them have been moved to the table."""
+    return {
+        queue: number
+        for queue, number in stores.count(stores.queues()).items()
+        if number != 0 or queue == current or not queue.endswith(ON_BROKER)
+    }
 
 
 def _masked(message: Message) -> str:
@@ -175,6 +193,9 @@ def _apply(
     elif takes_all and visit.seen < visit.total:
         text = _("Dead letters that remain: %d. Repeat the action, or use outbox_dead_letters.")
         admin.message_user(request, text % (visit.total - visit.seen), messages.WARNING)
+    elif visit.seen < visit.total and done < len(chosen):
+        text = _("Only the first %d dead letters were read. Use outbox_dead_letters for the rest.")
+        admin.message_user(request, text % visit.seen, messages.WARNING)
     left = request.GET.copy()
     left.pop("id", None)
     left.pop("after", None)
@@ -197,6 +218,7 @@ def _until(filters: Selection, shown_at: str) -> Selection:
     return Selection(
         topics=filters.topics,
         error=filters.error,
+        cause=filters.cause,
         since=filters.since,
         until=min(until, filters.until.astimezone(UTC)) if filters.until else until,
     )

@@ -83,7 +83,7 @@ def send_through_outbox(app: Celery) -> None:
 
 
 def send_heartbeats() -> None:
-    """Make a Celery worker that starts in this process report to the dashboard."""
+    """Make a Celery worker that starts in this process report to the dashboard, and move dead letters."""
     worker_init.connect(_add_heartbeat_steps)
 
 
@@ -91,6 +91,7 @@ def _add_heartbeat_steps(sender: Any, **kwargs: Any) -> None:
     if apps.ready and apps.is_installed("django_outbox"):
         sender.app.steps["worker"].add("django_outbox.celery.heartbeat:SendsHeartbeats")
         sender.app.steps["consumer"].add("django_outbox.celery.heartbeat:ReportsConnection")
+        sender.app.steps["worker"].add("django_outbox.celery.dead_letters:MovesDeadLetters")
 
 
 def _caller(app: Celery) -> tuple[str, int]:

@@ -15,6 +15,7 @@ from django.core.checks import CheckMessage
 from django_outbox.celery import checks as celery
 from django_outbox.checks import (
     databases,
+    dead_letters,
     deliveries,
     django_tasks,
     event_types,
@@ -53,6 +54,7 @@ _WITH_VALID_SETTINGS: tuple[_Check, ...] = (
     settings.check_topology,
     settings.check_debezium,
     idempotency.check_sealing,
+    dead_letters.check_table,
     celery.check_calls,
     django_tasks.check_task_routes,
     mail.check_backends,

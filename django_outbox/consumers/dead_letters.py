@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum, auto
 from hashlib import sha256
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 from uuid import UUID
 
 from django_outbox.consumers.headers import CAUSE, DEAD_AT, QUEUE, REASON
@@ -66,6 +66,10 @@ class Visit:
     """The number of dead letters that could not be requeued, for each reason."""
     interruption: str = ""
     """Why the scan ended early, if it did. Changes made up to that point are not undone."""
+    moved: int = 0
+    """The number of dead letters that were moved from the broker to the table."""
+    last: int = 0
+    """For the table of moved dead letters, the value of ``Selection.after`` that continues the action."""
 
 
 class DeadLetterStore(Protocol):
@@ -99,6 +103,54 @@ class DeadLetterStore(Protocol):
         ...
 
 
+#: A broker's message as named byte strings. Only the broker's own store interprets them.
+RawLetter: TypeAlias = Sequence[tuple[str, bytes | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class TakenLetter:
+    """A dead letter that was received in order to be moved to the table."""
+
+    letter: DeadLetter
+    raw: RawLetter = field(repr=False)
+    identity: bytes = field(repr=False)
+    """Bytes that are equal if the broker redelivers the dead letter."""
+    may_recur: bool
+    """Whether the message can have the same identity after it was requeued and has failed again."""
+
+    @property
+    def size(self) -> int:
+        """Return the message's size in bytes."""
+        return sum(len(name) + len(value or b"") for name, value in self.raw)
+
+
+#: Commits dead letters. It returns an empty string for each stored one, and a reason for each other one.
+Keep: TypeAlias = Callable[[Sequence[TakenLetter]], Sequence[str]]
+#: Publishes dead letters to their original queue, and returns the positions of those that the broker has
+#: confirmed. It records refusals and outages in the ``Visit``.
+SendBack: TypeAlias = Callable[[Sequence[RawLetter], Visit], Sequence[int]]
+
+
+@runtime_checkable
+class MovableStore(Protocol):
+    """The additional methods of a ``DeadLetterStore`` whose dead letters can be moved to the table."""
+
+    def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
+        """Pass dead letters to ``keep``, and then remove those that it has stored from the broker.
+
+        One call may move only some of them, or none if another process is reading the queue.
+        """
+        ...
+
+    def restore(self, raw: RawLetter) -> DeadLetter:
+        """Parse a moved dead letter, without connecting to the broker."""
+        ...
+
+    def returning(self, queue: str) -> AbstractContextManager[SendBack]:
+        """Return a context manager for a function that requeues what was moved from this dead-letter queue."""
+        ...
+
+
 class SeveralStores:
     """The dead letters of several brokers, by publisher alias. Create one for each command or request.
 
@@ -109,17 +161,17 @@ class SeveralStores:
 
     def __init__(self, stores: Mapping[str, DeadLetterStore]) -> None:
         self._stores = stores
-        self._places: dict[str, tuple[str, str]] = {}
+        self.places: dict[str, tuple[str, str]] = {}
         """Maps the queue name shown to users to the publisher alias and the name on that broker."""
         self._outages: dict[str, str] = {}
         for alias, store in stores.items():
             for queue in store.queues():
-                self._places[f"{alias}:{queue}" if queue in self._places else queue] = alias, queue
+                self.places[f"{alias}:{queue}" if queue in self.places else queue] = alias, queue
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the dead-letter queues of all brokers, or those that belong to the given names."""
         if not names:
-            return tuple(self._places)
+            return tuple(self.places)
         return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
@@ -148,8 +200,8 @@ class SeveralStores:
         raise DeadLettersUnavailable(f"Could not read {queue!r}: {self._outages[alias]}")
 
     def _place(self, name: str) -> tuple[str, str]:
-        if name in self._places:
-            return self._places[name]
+        if name in self.places:
+            return self.places[name]
         alias, _, queue = name.partition(":")
         if alias and queue and alias in self._stores:
             return alias, queue
@@ -157,12 +209,12 @@ class SeveralStores:
 
     def _named(self, name: str) -> list[str]:
         """Return the dead-letter queues for this name, one per broker that has such a queue."""
-        if name in self._places:
+        if name in self.places:
             return [name]
         alias, queue = self._place(name)
         aliases = list(self._stores) if queue == name else [alias]
         places = {(each, self._stores[each].queues([queue])[0]) for each in aliases}
-        found = [shown for shown, place in self._places.items() if place in places]
+        found = [shown for shown, place in self.places.items() if place in places]
         return found or [name.removesuffix(queue) + self._stores[alias].queues([queue])[0]]
 
 

@@ -2,6 +2,9 @@
 
 Kafka cannot delete a single record. When a dead letter is requeued or discarded, a marker record
 with its partition and offset is appended to the same topic. Readers skip both records.
+
+A dead letter that is moved to the table gets the same marker. The mover also commits the offset before which
+nothing is left, so that readers need not start at the beginning. If that offset expires, the markers still hold.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from time import monotonic
 from typing import Final
 from uuid import UUID, uuid4
@@ -17,8 +21,19 @@ from uuid import UUID, uuid4
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, TopicPartition
 
 from django_outbox.amqp import OWN_PREFIX
-from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit, letter_of, text_of
-from django_outbox.consumers.headers import ROUTING_KEY
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.dead_letters import (
+    DeadLetter,
+    Decision,
+    Keep,
+    RawLetter,
+    SendBack,
+    TakenLetter,
+    Visit,
+    letter_of,
+    text_of,
+)
+from django_outbox.consumers.headers import QUEUE, ROUTING_KEY
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.kafka.client import Client, Handshakes, Sending, error_name, new_consumer
 from django_outbox.kafka.options import GroupQueue, KafkaOptions
@@ -31,6 +46,8 @@ from django_outbox.publishers.broker import BrokerUnavailable
 DONE: Final = f"{OWN_PREFIX}done"
 #: The number of dead letters that are requeued or discarded at a time.
 _PORTION: Final = 100
+#: The number of dead letters that are moved to the table at a time.
+_MOVED_PORTION: Final = 200
 #: Seconds to wait for the connection and for the next record.
 _SILENCE: Final = 10.0
 #: The timeout for counting, in seconds. It is short because web pages and health checks use it.
@@ -44,6 +61,8 @@ _COUNTED: Final = 10_000
 class _Topic:
     """The result of scanning a dead-letter topic to its end."""
 
+    starts: dict[int, int]
+    """The offset at which the scan of each partition began."""
     ends: dict[int, int] = field(default_factory=dict)
     """The offset after the last record of each partition."""
     letters: set[tuple[int, int]] = field(default_factory=set)
@@ -85,76 +104,115 @@ class KafkaDeadLetters:
         """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly."""
         visit = Visit(total=0)
         with self._reading(queue, _SILENCE, visit) as client:
-            partitions = partitions_of(client, queue, _SILENCE)
-            if not partitions:
-                raise DeadLettersUnavailable(
-                    f"Kafka has no topic {queue!r}, or does not let this user read it. Run"
-                    " outbox_topology to create the configured topics."
-                )
-            topic = _scan(client, queue, partitions, _SILENCE)
+            topic = _scan_existing(client, queue)
             visit.total = len(topic.letters)
             with closing(Client(self._options)) as producer:
-                chosen: list[tuple[Delivery, DeadLetter, Decision]] = []
-                for delivery in _records(client, queue, topic.ends, _SILENCE):
-                    if (delivery.partition.number, delivery.offset) not in topic.letters:
-                        continue
+                chosen: list[tuple[Delivery, Decision]] = []
+                for delivery in _letters_in(client, queue, topic):
                     if visit.seen == most or visit.interruption:
                         break
                     letter = _letter(delivery)
                     visit.seen += 1
                     decision = decide(letter)
                     if decision is not Decision.KEEP:
-                        chosen.append((delivery, letter, decision))
+                        chosen.append((delivery, decision))
                     if len(chosen) == _PORTION:
                         self._apply(queue, chosen, producer, visit)
                         chosen = []
                 self._apply(queue, chosen, producer, visit)
         return visit
 
+    def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
+        """Pass dead letters to ``keep``, and mark those that it has stored as removed."""
+        visit = Visit(total=0)
+        with self._reading(queue, _SILENCE, visit) as client:
+            topic = _scan_existing(client, queue)
+            visit.total = len(topic.letters)
+            if topic.letters:
+                with closing(Client(self._options)) as producer:
+                    letters = _letters_in(client, queue, topic)
+                    while not (is_stopped() or visit.interruption) and (
+                        portion := list(islice(letters, _MOVED_PORTION))
+                    ):
+                        refusals = keep([_taken(each) for each in portion])
+                        visit.seen += len(portion)
+                        visit.refused.update(filter(None, refusals))
+                        kept = [
+                            each for each, why in zip(portion, refusals, strict=True) if not why
+                        ]
+                        visit.moved += len(self._remove(queue, kept, producer, visit))
+                topic = _scan_existing(client, queue)
+            _commit_start(client, queue, topic)
+        return visit
+
+    def restore(self, raw: RawLetter) -> DeadLetter:
+        """Parse a dead letter that was moved to the table."""
+        return _letter(_restored("", raw))
+
+    @contextmanager
+    def returning(self, queue: str) -> Iterator[SendBack]:
+        """Yield a function that publishes moved dead letters to their original queue."""
+
+        def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
+            deliveries = [_restored(queue, raw, position) for position, raw in enumerate(raws)]
+            return [each.offset for each in self._requeue(queue, deliveries, producer, visit)]
+
+        with closing(Client(self._options)) as producer:
+            yield send
+
     def _apply(
         self,
         queue: str,
-        chosen: Sequence[tuple[Delivery, DeadLetter, Decision]],
+        chosen: Sequence[tuple[Delivery, Decision]],
         producer: Client,
         visit: Visit,
     ) -> None:
         """Republish the requeued dead letters, and mark requeued and discarded ones as removed."""
+        requeued = [each for each, decision in chosen if decision is Decision.REQUEUE]
+        discarded = [each for each, decision in chosen if decision is Decision.DISCARD]
+        confirmed = self._requeue(queue, requeued, producer, visit)
+        visit.requeued += len(self._remove(queue, confirmed, producer, visit))
+        visit.discarded += len(self._remove(queue, discarded, producer, visit))
+
+    def _requeue(
+        self, queue: str, deliveries: Sequence[Delivery], producer: Client, visit: Visit
+    ) -> list[Delivery]:
+        """Publish a copy of each dead letter, and return the originals of the confirmed copies."""
+        # A header is trusted only if the settings do not say whose dead letters the topic holds.
+        own = next((q.name for q in self._queues.values() if q.dead_letter_queue == queue), "")
         copies: dict[UUID, Sending] = {}
-        done: list[tuple[Delivery, Decision]] = []
         waiting: dict[UUID, Delivery] = {}
-        for delivery, letter, decision in chosen:
-            if decision is Decision.DISCARD:
-                done.append((delivery, decision))
-            elif not letter.queue:
+        for delivery in deliveries:
+            headers = headers_of(delivery.record)
+            if not (original := own or text_of(headers.get(QUEUE))):
                 visit.refused["the headers do not name the original queue"] += 1
-            elif LEFT_AT in letter.headers:
+            elif LEFT_AT in headers:
                 visit.refused[
                     "it was too large to be copied; its reason names the original record"
                 ] += 1
             else:
-                entrance = GroupQueue(letter.queue).entrance
-                sending = Sending(uuid4(), entrance, copy_of(delivery, {}))
+                sending = Sending(uuid4(), GroupQueue(original).entrance, copy_of(delivery, {}))
                 copies[sending.message_id], waiting[sending.message_id] = sending, delivery
+        confirmed = []
         for sent, error in self._send(producer, copies).items():
             if not error:
-                done.append((waiting[sent], Decision.REQUEUE))
+                confirmed.append(waiting[sent])
             elif error in BROKER_DOWN | PARTITION_DOWN:
                 visit.interruption = in_words(error)
             else:
                 visit.refused[_why_refused(error, copies[sent].topic)] += 1
-        notes = {uuid4(): each for each in done}
-        sendings = {
-            note: Sending(note, queue, _note(delivery)) for note, (delivery, _) in notes.items()
-        }
-        for note, error in self._send(producer, sendings).items():
-            if error:
-                visit.interruption = (
-                    f"could not mark the dead letters as removed: {in_words(error)}"
-                )
-            elif notes[note][1] is Decision.REQUEUE:
-                visit.requeued += 1
-            else:
-                visit.discarded += 1
+        return confirmed
+
+    def _remove(
+        self, queue: str, deliveries: Sequence[Delivery], producer: Client, visit: Visit
+    ) -> list[Delivery]:
+        """Append a marker for each dead letter, and return those whose marker was confirmed."""
+        notes = {uuid4(): each for each in deliveries}
+        sendings = {note: Sending(note, queue, _note(each)) for note, each in notes.items()}
+        errors = self._send(producer, sendings)
+        if error := next(filter(None, errors.values()), ""):
+            visit.interruption = f"could not mark the dead letters as removed: {in_words(error)}"
+        return [notes[note] for note, error in errors.items() if not error]
 
     def _send(self, producer: Client, sendings: Mapping[UUID, Sending]) -> dict[UUID, str]:
         if not sendings:
@@ -171,8 +229,7 @@ class KafkaDeadLetters:
         A Kafka error raises ``BrokerUnavailable``. If ``visit`` has already seen a dead letter, the
         error is stored in ``visit.interruption`` instead.
 
-        The client requires a group name, so the topic's name is used. The consumer never joins the
-        group or commits offsets.
+        The client requires a group name, so the topic's name is used. The consumer never joins the group.
         """
         handshakes = Handshakes()
         config = {
@@ -200,10 +257,11 @@ def count_in_topic(client: Consumer, queue: str, timeout: float) -> int | None:
     partitions = partitions_of(client, queue, timeout)
     if not partitions:
         return None
-    places = [TopicPartition(queue, number) for number in partitions]
-    marks = [client.get_watermark_offsets(each, timeout) for each in places]
-    size = sum(high - low for low, high in filter(None, marks))
-    return len(_scan(client, queue, partitions, timeout).letters) if 0 < size <= _COUNTED else size
+    starts, size = _starts(client, queue, partitions, timeout), 0
+    for number, start in starts.items():
+        if marks := client.get_watermark_offsets(TopicPartition(queue, number), timeout):
+            size += max(marks[1] - max(marks[0], start), 0)
+    return len(_scan(client, queue, starts, timeout).letters) if 0 < size <= _COUNTED else size
 
 
 def partitions_of(client: Consumer, queue: str, timeout: float) -> tuple[int, ...]:
@@ -212,10 +270,50 @@ def partitions_of(client: Consumer, queue: str, timeout: float) -> tuple[int, ..
     return () if found is None or found.error else tuple(found.partitions)
 
 
-def _scan(client: Consumer, queue: str, partitions: Sequence[int], timeout: float) -> _Topic:
-    """Read the whole topic, and return its remaining dead letters and its end offsets."""
-    topic, done = _Topic(), set()
-    for delivery in _records(client, queue, dict.fromkeys(partitions, -1), timeout, topic.ends):
+def _starts(
+    client: Consumer, queue: str, partitions: Sequence[int], timeout: float
+) -> dict[int, int]:
+    """Return the offset of each partition before which no dead letter is left."""
+    starts = dict.fromkeys(partitions, OFFSET_BEGINNING)
+    if outbox_settings().consumers.dead_letters_in == "table":
+        for place in client.committed([TopicPartition(queue, n) for n in partitions], timeout):
+            marks = place.offset > 0 and client.get_watermark_offsets(place, timeout)
+            if marks and marks[0] <= place.offset <= marks[1]:
+                starts[place.partition] = place.offset
+    return starts
+
+
+def _commit_start(client: Consumer, queue: str, topic: _Topic) -> None:
+    """Commit the offset of each partition's first remaining dead letter, or else its end."""
+    starts = dict(topic.ends)
+    for number, offset in topic.letters:
+        starts[number] = min(starts[number], offset)
+    if places := [TopicPartition(queue, *each) for each in starts.items() if each[1] > 0]:
+        client.commit(offsets=places, asynchronous=False)
+
+
+def _scan_existing(client: Consumer, queue: str) -> _Topic:
+    partitions = partitions_of(client, queue, _SILENCE)
+    if not partitions:
+        raise DeadLettersUnavailable(
+            f"Kafka has no topic {queue!r}, or does not let this user read it. Run"
+            " outbox_topology to create the configured topics."
+        )
+    return _scan(client, queue, _starts(client, queue, partitions, _SILENCE), _SILENCE)
+
+
+def _letters_in(client: Consumer, queue: str, topic: _Topic) -> Iterator[Delivery]:
+    """Read the topic again, and yield the dead letters that the scan has found."""
+    for delivery in _records(client, queue, topic.starts, topic.ends, _SILENCE):
+        if (delivery.partition.number, delivery.offset) in topic.letters:
+            yield delivery
+
+
+def _scan(client: Consumer, queue: str, starts: dict[int, int], timeout: float) -> _Topic:
+    """Read the topic to its end, and return its remaining dead letters and its end offsets."""
+    topic, done = _Topic(starts), set()
+    ends = dict.fromkeys(starts, -1)
+    for delivery in _records(client, queue, starts, ends, timeout, topic.ends):
         note = dict(delivery.record.headers).get(DONE)
         if note is None:
             topic.letters.add((delivery.partition.number, delivery.offset))
@@ -229,6 +327,7 @@ def _scan(client: Consumer, queue: str, partitions: Sequence[int], timeout: floa
 def _records(
     client: Consumer,
     queue: str,
+    starts: Mapping[int, int],
     ends: Mapping[int, int],
     timeout: float,
     found_ends: dict[int, int] | None = None,
@@ -240,7 +339,7 @@ def _records(
     unread = dict(ends)
     found_ends = {} if found_ends is None else found_ends
     partitions = {number: AssignedPartition(queue, number) for number in ends}
-    client.assign([each.at(OFFSET_BEGINNING) for each in partitions.values()])
+    client.assign([each.at(starts[each.number]) for each in partitions.values()])
     while unread:
         polled = client.poll(timeout)
         if polled is None:
@@ -260,6 +359,21 @@ def _letter(delivery: Delivery) -> DeadLetter:
     headers, value = headers_of(delivery.record), delivery.record.value or b""
     decode = partial(from_kafka, headers, value, timestamp=delivery.timestamp)
     return letter_of(headers, value, decode, topic=text_of(headers.get(ROUTING_KEY)))
+
+
+def _taken(delivery: Delivery) -> TakenLetter:
+    record, time = delivery.record, delivery.timestamp
+    timestamp = None if time is None else str(time).encode()
+    raw = (("timestamp", timestamp), ("key", record.key), ("value", record.value), *record.headers)
+    # The timestamp and the value tell records apart if the topic was deleted and created again.
+    identity = f"{delivery} {time} ".encode() + (record.value or b"")
+    return TakenLetter(_letter(delivery), raw, identity, may_recur=False)
+
+
+def _restored(queue: str, raw: RawLetter, offset: int = 0) -> Delivery:
+    (_, time), (_, key), (_, value), *headers = raw
+    record = KafkaRecord(key, value, tuple(headers))
+    return Delivery(AssignedPartition(queue, 0), offset, record, int(time) if time else None)
 
 
 def _note(delivery: Delivery) -> KafkaRecord:

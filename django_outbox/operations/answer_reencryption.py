@@ -1,7 +1,7 @@
-"""Let ``outbox_keys`` and ``outbox_reencrypt`` process stored HTTP responses and call outcomes.
+"""Let ``outbox_keys`` and ``outbox_reencrypt`` process stored responses, outcomes and dead letters.
 
 Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
-setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on.
+setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on. Dead letters are always encrypted.
 """
 
 from __future__ import annotations
@@ -33,7 +33,14 @@ from django_outbox.idempotency.sealing import (
     token_in,
     verify_key,
 )
-from django_outbox.models import CallState, ExternalCall, StoredResponse
+from django_outbox.models import (
+    CallState,
+    DeadLetterStatus,
+    ExternalCall,
+    StoredDeadLetter,
+    StoredResponse,
+)
+from django_outbox.operations.dead_letter_content import content_of, encrypts, raw_in
 
 #: The number of rows read per query, and decrypted per key in a sample. Responses can be large.
 _CHUNK = 100
@@ -192,3 +199,21 @@ class OutcomeSource(_AnswerSource):
         """Return the new value of ``outcome``."""
         binding = Binding.of_outcome(row.message_id, row.name)
         return {"outcome": binding.encrypt(json.dumps(self.read(row)))}
+
+
+class DeadLetterSource(_AnswerSource):
+    """The content of the dead letters that were moved from the brokers."""
+
+    model, column, finished = StoredDeadLetter, "content", Q(status=DeadLetterStatus.DEAD)
+
+    def is_on(self) -> bool:
+        """Return whether the project has a keyring."""
+        return encrypts()
+
+    def read(self, row: Any) -> Any:
+        """Return the message's bytes."""
+        return raw_in(row)
+
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Return the new value of ``content``."""
+        return {"content": content_of(self.read(row), row.fingerprint)}

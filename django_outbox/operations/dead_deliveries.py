@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial, reduce
 from operator import or_
 from time import monotonic
-from typing import Final
 from uuid import UUID
 
 from django.db import connections
@@ -27,15 +26,10 @@ from django_outbox.models import (
     OutboxMessage,
 )
 from django_outbox.operations.changes import CHUNK, discard_line
-from django_outbox.operations.dead_letters import FoundLetters, Group, log_change
+from django_outbox.operations.dead_letters import GROUPS, PAGE, FoundLetters, Group, log_change
 from django_outbox.operations.replay_to_consumer import messages_of
 from django_outbox.operations.selection import Selection
 from django_outbox.routing import pattern_regex
-
-#: The number of dead deliveries on one page.
-PAGE: Final = 100
-#: The maximum number of groups that are listed for one queue.
-_GROUPS: Final = 50
 
 
 @dataclass(frozen=True)
@@ -73,7 +67,7 @@ class DeadDeliveries:
 
     def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
         """Return one page of the matching dead deliveries, and count all of them by topic and reason."""
-        matching = self._matching(queue, selection)
+        matching = self.matching(queue, selection)
         rest = matching.filter(id__gt=selection.after).order_by("id")
         rows = list(rest if selection.message_ids else rest[: PAGE + 1])
         has_more = not selection.message_ids and len(rows) > PAGE
@@ -89,9 +83,9 @@ class DeadDeliveries:
         )
         groups = tuple(
             Group(topic, reason, number, as_utc(latest))
-            for topic, reason, number, latest in grouped.order_by("-number", "topic")[:_GROUPS]
+            for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
         )
-        total = sum(each.number for each in groups) if len(groups) < _GROUPS else matching.count()
+        total = sum(each.number for each in groups) if len(groups) < GROUPS else matching.count()
         return FoundLetters(
             queue,
             tuple(_letter(row, messages.get(row.message_id)) for row in rows),
@@ -112,7 +106,7 @@ class DeadDeliveries:
         seconds: float | None = None,
     ) -> Visit:
         """Requeue or discard the matching dead deliveries, oldest first, with one commit for each chunk."""
-        matching = self._matching(queue, selection)
+        matching = self.matching(queue, selection)
         ordered = matching.order_by("id").values_list("id", flat=True)
         visit, last, began = Visit(total=0), 0, monotonic()
         while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
@@ -131,9 +125,9 @@ class DeadDeliveries:
 
     def count_matching(self, selection: Selection) -> int:
         """Return how many dead deliveries in all queues match the selection."""
-        return sum(self._matching(queue, selection).count() for queue in self.destinations)
+        return sum(self.matching(queue, selection).count() for queue in self.destinations)
 
-    def _matching(self, queue: str, selection: Selection) -> DeliveryQuerySet:
+    def matching(self, queue: str, selection: Selection) -> DeliveryQuerySet:
         """Apply the same filters as ``Selection.selects``."""
         dead = Delivery.objects.using(self.alias).dead()
         rows = dead.filter(destination_id=self.destinations[queue])
@@ -142,6 +136,8 @@ class DeadDeliveries:
             rows = rows.filter(reduce(or_, topics))
         if selection.error:
             rows = rows.filter(last_error__icontains=selection.error)
+        if selection.cause:
+            rows = rows.filter(last_cause=selection.cause)
         if selection.message_ids:
             rows = rows.filter(message_id__in=selection.message_ids)
         connection = connections[self.alias]

@@ -10,7 +10,9 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.operations.dead_deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters import BrokerQueues, SearchableStore, dead_letters
+from django_outbox.operations.dead_letter_queues import ON_BROKER, keeps_in_table
+from django_outbox.operations.dead_letter_table import DeadLetterTable
+from django_outbox.operations.dead_letters import REACH, BrokerQueues, SearchableStore, dead_letters
 from django_outbox.publishers.registry import all_brokers
 
 
@@ -19,19 +21,25 @@ class AllDeadLetters:
 
     :param needs_database: Read the database even if the settings create no deliveries. Without this, a project
         that uses only brokers can reach its dead letters while its database is down.
+    :param is_bounded: Read only the start of a broker's queue, as a web request must.
     :raises ImproperlyConfiguredOutbox: If the broker settings are invalid.
     """
 
-    def __init__(self, *, needs_database: bool = False) -> None:
+    def __init__(self, *, needs_database: bool = False, is_bounded: bool = False) -> None:
         delivers = uses_deliveries(outbox_settings())
         self._tables: list[SearchableStore] = []
         if delivers or needs_database:
             self._tables.append(DeadDeliveries.stored_in(outbox_alias()))
+        if needs_database or keeps_in_table():
+            self._tables.append(DeadLetterTable(outbox_alias()))
         self._in_tables = {queue: store for store in self._tables for queue in store.queues()}
         needs_no_broker = delivers or bool(self._in_tables)
         # A project that has neither tables nor a broker gets the broker's error, which names the setting.
         is_absent = needs_no_broker and not any(each.is_configured for each in all_brokers())
-        self._brokers = None if is_absent else BrokerQueues(dead_letters())
+        suffix, reach = ON_BROKER if keeps_in_table() else "", REACH if is_bounded else None
+        self._brokers = (
+            None if is_absent else BrokerQueues(dead_letters(), suffix=suffix, reach=reach)
+        )
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return all queues or the named ones, those in the database first."""

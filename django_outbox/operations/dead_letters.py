@@ -30,6 +30,12 @@ logger = logging.getLogger("django_outbox.operations.dead_letters")
 
 #: The maximum number of dead letters that are listed for one queue.
 SHOWN: Final = 1_000
+#: How many dead letters of a broker's queue a web request reads to find or change one.
+REACH: Final = 2_000
+#: The number of dead letters on one page of a table.
+PAGE: Final = 100
+#: The maximum number of groups that are listed for one queue of a table.
+GROUPS: Final = 50
 
 
 def dead_letters() -> DeadLetterStore:
@@ -66,6 +72,8 @@ class FoundLetters:
     """The number of matching dead letters among those that were inspected."""
     next_after: int = 0
     """If there is another page, the value of ``Selection.after`` that selects it."""
+    causes: tuple[tuple[str, int], ...] = ()
+    """The number of matching dead letters for each stored ``Cause``, if the store counts them."""
 
     @property
     def is_cut(self) -> bool:
@@ -108,18 +116,28 @@ class SearchableStore(Protocol):
 
 
 class BrokerQueues:
-    """Searches the dead-letter queues of brokers, by reading them from the start."""
+    """Searches the dead-letter queues of brokers, by reading them from the start.
 
-    def __init__(self, store: DeadLetterStore) -> None:
-        self._store = store
+    :param suffix: Is added to the name of each queue.
+    :param reach: The most dead letters that are read to find an id or to apply an action. None reads all.
+    """
+
+    def __init__(
+        self, store: DeadLetterStore, *, suffix: str = "", reach: int | None = None
+    ) -> None:
+        self._store, self._suffix, self._reach = store, suffix, reach
+
+    def _own(self, queue: str) -> str:
+        return queue.removesuffix(self._suffix)
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the dead-letter queues of the named queues, or of all queues if none are named."""
-        return self._store.queues(names)
+        return tuple(each + self._suffix for each in self._store.queues([*map(self._own, names)]))
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
         """Return the number of dead letters in each queue, or None if it is unknown."""
-        return self._store.count(queues)
+        numbers = self._store.count([*map(self._own, queues)])
+        return {queue: numbers[self._own(queue)] for queue in queues}
 
     def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
         """Return the dead letters in the queue that match the selection.
@@ -133,7 +151,8 @@ class BrokerQueues:
                 letters.append(letter if with_bodies else replace(letter, body=b""))
             return Decision.KEEP
 
-        visit = self._store.visit(queue, note, None if selection.message_ids else SHOWN)
+        most = self._reach if selection.message_ids else SHOWN
+        visit = self._store.visit(self._own(queue), note, most)
         numbers = Counter((each.topic, each.reason) for each in letters)
         latest = {(each.topic, each.reason): each.given_up_at for each in letters}
         groups = tuple(
@@ -178,7 +197,7 @@ class BrokerQueues:
             )
             return decision
 
-        visit = self._store.visit(queue, decide)
+        visit = self._store.visit(self._own(queue), decide, self._reach)
         log_discarded(queue, visit, reason)
         return visit
 

@@ -65,6 +65,8 @@ _UNREACHED = {
     "incoming webhooks": "Their bodies stay in the outbox until they are pruned or discarded.",
     "tasks": "The arguments and results of Celery tasks and Django tasks stay in the outbox, in"
     " brokers and in result stores until they are deleted there.",
+    "stored dead letters": "Dead letters that were moved to the table keep the broker's bytes until"
+    " they are requeued, discarded or pruned. Only fields under the person's key become unreadable.",
     "stored errors": "Stored tracebacks and error texts of messages, deliveries, dead letters and"
     " tasks may quote values.",
     "stored responses": "Stored HTTP responses and the outcomes of once_outside() stay until they"

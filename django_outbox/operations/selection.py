@@ -67,6 +67,8 @@ class Selection:
     """Match only rows with a higher id. This resumes an oldest-first search that stopped early."""
     before: int = 0
     """Match only rows with a lower id. This resumes a newest-first search that stopped early."""
+    cause: str = ""
+    """Match only dead letters with this stored ``Cause``. It does not apply to the outbox's messages."""
 
     def messages(self, among: OutboxMessageQuerySet | None = None) -> OutboxMessageQuerySet:
         """Return the messages in ``among`` (by default, all messages) that match the filters."""
@@ -159,6 +161,7 @@ class Selection:
         return (
             (not self.topics or any(matches(each, letter.topic) for each in self.topics))
             and self.error.lower() in letter.reason.lower()
+            and self.cause in ("", letter.cause)
             and (not self.message_ids or letter.id in self.message_ids)
             and (self.since is None or (given_up_at is not None and given_up_at >= self.since))
             and (self.until is None or (given_up_at is not None and given_up_at < self.until))
@@ -178,6 +181,8 @@ class Selection:
         if self.aggregate_type or self.aggregate_id:
             name = filter(None, (self.aggregate_type, self.aggregate_id))
             yield "aggregate", _("aggregate"), ":".join(name)
+        if self.cause:
+            yield "cause", _("cause"), self.cause
         if self.error:
             yield "error", _("error containing"), repr(self.error)
         if self.since is not None:

@@ -1,4 +1,4 @@
-"""List, requeue and discard the messages in RabbitMQ's dead-letter queues.
+"""List, move, requeue and discard the messages in RabbitMQ's dead-letter queues.
 
 Listing receives each dead letter and then returns it to the queue. A quorum queue counts this as a
 delivery, and permanently drops a message that exceeds its delivery limit. This module therefore
@@ -12,12 +12,12 @@ queue, so even the first listing could drop it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from time import monotonic, sleep
-from typing import Any, Final
+from typing import Any, Final, cast
 from uuid import UUID
 
 from pika.spec import ACCESS_REFUSED, NOT_FOUND, RESOURCE_LOCKED
@@ -26,6 +26,10 @@ from django_outbox.amqp import BUCKETS, bucket_of, from_amqp
 from django_outbox.consumers.dead_letters import (
     DeadLetter,
     Decision,
+    Keep,
+    RawLetter,
+    SendBack,
+    TakenLetter,
     Visit,
     letter_of,
     text_of,
@@ -35,7 +39,7 @@ from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.rabbitmq.connection import CloseReason
-from django_outbox.rabbitmq.frames import Outgoing
+from django_outbox.rabbitmq.frames import Outgoing, parse_properties
 from django_outbox.rabbitmq.management import read_delivery_limit
 from django_outbox.rabbitmq.options import ConnectionOptions
 from django_outbox.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
@@ -51,6 +55,10 @@ from django_outbox.rabbitmq.topology import (
 
 #: The number of dead letters that are kept in memory at a time.
 _PORTION: Final = 100
+#: The number of dead letters that are moved to the table before the queue's lock is released.
+_MOVED_AT_ONCE: Final = 5_000
+#: The headers that a quorum queue changes when it redelivers a message.
+_DELIVERY_COUNTERS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
 #: Seconds to wait for the connection and the next dead letter. After that, another consumer is
 #: assumed to have received the remaining ones.
 _SILENCE: Final = 10.0
@@ -118,6 +126,53 @@ class RabbitMQDeadLetters:
                 _wait_for_return(broker, queue, visit)
             return visit
 
+    @quiet_pika()
+    def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
+        """Pass dead letters to ``keep``, and acknowledge those that it has stored."""
+        with closing(AskingConnection(self._connection, "dead letters")) as broker:
+            is_ours = _try_lock(broker, queue)
+            visit = Visit(total=_count(broker, queue))
+            if not is_ours or not visit.total:
+                return visit
+            self._refuse_delivery_limit(broker, queue)
+            with closing(_Portions(self._connection, queue)) as reading:
+                while visit.seen < visit.total and visit.moved < _MOVED_AT_ONCE:
+                    size = 0 if is_stopped() else min(visit.total - visit.seen, _PORTION)
+                    if not (portion := reading.portion(size)):
+                        break
+                    refusals = keep([_taken(each) for each in portion])
+                    visit.seen += len(portion)
+                    for delivery, refusal in zip(portion, refusals, strict=True):
+                        if refusal:
+                            visit.refused[refusal] += 1
+                        else:
+                            delivery.ack()
+                            visit.moved += 1
+                if reading.close_reason and not visit.seen:
+                    raise _refused(queue, reading.obstacle or reading.close_reason)
+                reading.flush()
+            return visit
+
+    def restore(self, raw: RawLetter) -> DeadLetter:
+        """Parse a dead letter that was moved to the table."""
+        return _letter(_restored(raw))
+
+    @contextmanager
+    def returning(self, queue: str) -> Iterator[SendBack]:
+        """Yield a function that publishes moved dead letters to their original queue."""
+
+        def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
+            deliveries = [_restored(raw, tag) for tag, raw in enumerate(raws)]
+            chosen = [(each, _letter(each)) for each in deliveries]
+            return [each.tag for each in self._requeue(queue, chosen, publisher, visit)]
+
+        with quiet_pika(), closing(self._publisher()) as publisher:
+            yield send
+
+    def _publisher(self) -> ConfirmingPublisher:
+        options = RabbitMQOptions(self._connection, confirm_timeout=CONFIRM_TIMEOUT)
+        return ConfirmingPublisher("dead letters", options)
+
     def _refuse_delivery_limit(self, broker: AskingConnection, queue: str) -> None:
         """Raise ``DeadLettersUnavailable`` if the queue has, or may have, a delivery limit.
 
@@ -145,10 +200,9 @@ class RabbitMQDeadLetters:
     def _go_through(
         self, queue: str, decide: Callable[[DeadLetter], Decision], number: int, visit: Visit
     ) -> None:
-        options = RabbitMQOptions(self._connection, confirm_timeout=CONFIRM_TIMEOUT)
         with (
             closing(_Portions(self._connection, queue)) as reading,
-            closing(ConfirmingPublisher("dead letters", options)) as publisher,
+            closing(self._publisher()) as publisher,
         ):
             while visit.seen < number and not visit.interruption and not reading.is_closed:
                 portion = reading.portion(min(number - visit.seen, _PORTION))
@@ -166,7 +220,9 @@ class RabbitMQDeadLetters:
                         visit.discarded += 1
                     elif decision is Decision.REQUEUE:
                         chosen.append((delivery, letter))
-                self._requeue(queue, chosen, publisher, visit)
+                for delivery in self._requeue(queue, chosen, publisher, visit):
+                    delivery.ack()
+                    visit.requeued += 1
             if reading.close_reason and not visit.seen:
                 raise _refused(queue, reading.obstacle or reading.close_reason)
             if reading.close_reason:
@@ -178,8 +234,8 @@ class RabbitMQDeadLetters:
         chosen: Sequence[tuple[Delivery, DeadLetter]],
         publisher: ConfirmingPublisher,
         visit: Visit,
-    ) -> None:
-        """Publish a copy of each dead letter, and remove the original once the copy is confirmed."""
+    ) -> Iterator[Delivery]:
+        """Publish a copy of each dead letter, and yield the original once the copy is confirmed."""
         work_queue = next(
             (each for each in self._topology.queues if each.dead_letter_queue == queue), None
         )
@@ -199,8 +255,7 @@ class RabbitMQDeadLetters:
             ]
             for receipt in publisher.send([copy for _, copy in sent.values()]):
                 if receipt.outcome is Outcome.CONFIRMED:
-                    sent[receipt.message_id][0].ack()
-                    visit.requeued += 1
+                    yield sent[receipt.message_id][0]
                 elif receipt.outcome is Outcome.BROKER_DOWN:
                     visit.interruption = receipt.reason
                 else:
@@ -281,16 +336,20 @@ def _lock_queue(broker: AskingConnection, queue: str) -> None:
     The lock is an exclusive queue, which RabbitMQ deletes when this connection closes.
     """
     until = monotonic() + _PATIENCE
-    lock = partial(_declare, f"{queue}.visit", {"exclusive": True})
-    while isinstance(answer := broker.ask(lock), CloseReason):
-        if answer.code != RESOURCE_LOCKED:
-            raise _refused(queue, answer)
+    while not _try_lock(broker, queue):
         if monotonic() > until:
             raise DeadLettersUnavailable(
                 f"Another process has been listing or moving the dead letters in {queue!r} for"
                 f" {_PATIENCE:g} s. Try again when it has finished."
             )
         sleep(0.1)
+
+
+def _try_lock(broker: AskingConnection, queue: str) -> bool:
+    answer = broker.ask(partial(_declare, f"{queue}.visit", {"exclusive": True}))
+    if isinstance(answer, CloseReason) and answer.code != RESOURCE_LOCKED:
+        raise _refused(queue, answer)
+    return not isinstance(answer, CloseReason)
 
 
 def _wait_for_return(broker: AskingConnection, queue: str, visit: Visit) -> None:
@@ -382,6 +441,24 @@ def _letter(delivery: Delivery) -> DeadLetter:
         queue=death.get("queue"),
         time=death.get("time"),
     )
+
+
+def _taken(delivery: Delivery) -> TakenLetter:
+    raw = (
+        ("exchange", delivery.exchange.encode()),
+        ("routing_key", delivery.routing_key.encode()),
+        ("properties", delivery.properties.encoded()),
+        ("body", delivery.body),
+    )
+    stable = delivery.properties.copied(without=_DELIVERY_COUNTERS.__contains__, added={})
+    return TakenLetter(_letter(delivery), raw, stable + delivery.body, may_recur=True)
+
+
+def _restored(raw: RawLetter, tag: int = 0) -> Delivery:
+    """Return a moved dead letter as a delivery. It has no subscription, so it cannot be acknowledged."""
+    exchange, key, properties, body = (value or b"" for _, value in raw)
+    nobody, parsed = cast("Subscription", None), parse_properties(properties)
+    return Delivery(nobody, tag, "", exchange.decode(), key.decode(), False, parsed, body)
 
 
 def _death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -408,6 +408,10 @@ class RawProperties(NamedTuple):
             at = end
         return entries
 
+    def encoded(self) -> bytes:
+        """Return the properties as they were received. A missing header table becomes an empty one."""
+        return _joined({**self.pieces, "headers": _long(self.table + self.rest)})
+
     def copied(
         self,
         *,
@@ -428,8 +432,12 @@ class RawProperties(NamedTuple):
             pieces.pop(name, None)
         if expiration:
             pieces["expiration"] = _short(expiration, "expiration")
-        flags = sum(_FLAG[name] for name in pieces)
-        return _FLAGS.pack(flags) + b"".join(pieces[name] for name in _FLAG if name in pieces)
+        return _joined(pieces)
+
+
+def _joined(pieces: Mapping[str, bytes]) -> bytes:
+    flags = sum(_FLAG[name] for name in pieces)
+    return _FLAGS.pack(flags) + b"".join(pieces[name] for name in _FLAG if name in pieces)
 
 
 def _added_header(name: str, value: str | int) -> bytes:

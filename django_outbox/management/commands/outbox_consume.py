@@ -38,6 +38,7 @@ from django_outbox.management.process import (
     positive,
     task_consumer,
 )
+from django_outbox.operations.dead_letter_mover import movers
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import LivenessFile
@@ -152,6 +153,8 @@ class Command(ProcessCommand):
                 others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
                 if relay and isinstance(workers, DeliveryWorkers):
                     workers.store_consumers()
+                if not isinstance(workers, DeliveryWorkers):
+                    others += movers()
                 if options["once"]:
                     self._drain(workers, others, relay, stop)
                 else:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 from argparse import ArgumentParser
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -23,8 +24,16 @@ from django_outbox.management.arguments import (
     shared_selection,
 )
 from django_outbox.management.output import OutboxCommand, lines
+from django_outbox.operations.dead_letter_mover import move_queue, problem_of
+from django_outbox.operations.dead_letter_queues import IN_TABLE, dead_letter_queues, keeps_in_table
 from django_outbox.operations.dead_letter_stores import AllDeadLetters
-from django_outbox.operations.dead_letters import FoundLetters, SearchableStore, content, shortfall
+from django_outbox.operations.dead_letters import (
+    FoundLetters,
+    SearchableStore,
+    content,
+    dead_letters,
+    shortfall,
+)
 from django_outbox.operations.selection import Selection
 from django_outbox.times import in_words, shown
 
@@ -59,6 +68,12 @@ class Command(OutboxCommand):
         )
         add_shared_filters(group, error="the reason", moment="Dead-lettered")
         group.add_argument(
+            "--cause",
+            default="",
+            metavar="CODE",
+            help="The stored cause of the failure, for example raised or missing_key.",
+        )
+        group.add_argument(
             "--all",
             action="store_true",
             help="With --requeue or --discard: select all dead letters.",
@@ -78,6 +93,12 @@ class Command(OutboxCommand):
             const=Decision.DISCARD,
             help="Give up the messages permanently. Requires --reason.",
         )
+        what.add_argument(
+            "--move",
+            action="store_true",
+            help="Move the dead letters from the brokers to the table now, as consumer processes"
+            " do. Requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.",
+        )
         parser.add_argument(
             "--reason",
             default="",
@@ -89,7 +110,13 @@ class Command(OutboxCommand):
         selection = _selection(options)
         with outbox_errors_in_words(), interruption_in_words():
             names = options["queue"] or ()
-            is_named = any(name.startswith(("consumer:", "publisher:")) for name in names)
+            if options["move"]:
+                self._move(names, selection)
+                return
+            is_named = any(
+                name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
+                for name in names
+            )
             stores = AllDeadLetters(needs_database=is_named)
             queues = stores.queues(names)
             if not queues:
@@ -103,6 +130,28 @@ class Command(OutboxCommand):
             ]
         if not self._has_written and not failed:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
+        if failed:
+            raise CommandError(lines(failed))
+
+    def _move(self, names: Sequence[str], selection: Selection) -> None:
+        if not keeps_in_table():
+            raise CommandError("--move requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.")
+        if selection != Selection():
+            raise CommandError("--move moves whole queues. Remove the filters except --queue.")
+        queues, failed = dead_letter_queues(), []
+        for name in dead_letters().queues(names):
+            if name not in queues:
+                raise CommandError(f"The queue {name!r} is not in the settings. Add it there.")
+            visit = move_queue(queues[name])
+            moved = visit.moved
+            while visit.moved and visit.seen < visit.total and not visit.interruption:
+                visit = move_queue(queues[name])
+                moved += visit.moved
+            self._write(f"Moved {messages_in_words(moved)} from {name} to the table.")
+            if problem := problem_of(visit):
+                failed.append(f"Could not move every dead letter from {name!r}: {problem}")
+            elif visit.total and not visit.seen:
+                failed.append(f"Another process is listing or moving {name!r}. Try again later.")
         if failed:
             raise CommandError(lines(failed))
 
@@ -150,6 +199,7 @@ def _selection(options: dict[str, Any]) -> Selection:
     """
     # Use the local clock, because dead letters get their timestamps from the consumers' clocks.
     selection = shared_selection(options, lambda: datetime.now(UTC))
+    selection = replace(selection, cause=options["cause"])
     given = selection != Selection()
     if options["all"] and given:
         raise CommandError(
@@ -162,8 +212,7 @@ def _selection(options: dict[str, Any]) -> Selection:
         )
     if options["decision"] is Decision.DISCARD and not options["reason"].strip():
         raise CommandError(
-            "--discard deletes messages permanently and requires --reason, which is logged"
-            " for each message."
+            "--discard deletes messages permanently and requires --reason, which is logged."
         )
     return selection
 
@@ -176,6 +225,9 @@ def _list(found: FoundLetters, named: int) -> Iterator[str]:
     visit = found.visit
     among = f" among the first {visit.seen:,} of {visit.total:,}" if found.is_cut else ""
     yield f"{found.queue}: {messages_in_words(found.matching)}{among}"
+    if any(cause for cause, _ in found.causes):
+        causes = (f"{cause or 'not recorded'} {number:,}" for cause, number in found.causes)
+        yield f"{'':>10}  by cause: {', '.join(causes)}"
     of_group: defaultdict[tuple[str, str], list[DeadLetter]] = defaultdict(list)
     for letter in found.letters:
         of_group[letter.topic, letter.reason].append(letter)

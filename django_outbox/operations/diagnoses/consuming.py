@@ -191,8 +191,11 @@ def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report the messages that consumers no longer retry, on brokers and in the database."""
+    causes = {row.dead_letter_queue: row.dead_cause for row in stats.flow}
     found = [
-        (name, name, Count(number), "") for name, number in stats.dead_letters.items() if number
+        (name, name, Count(number), causes.get(name, ""))
+        for name, number in stats.dead_letters.items()
+        if number
     ]
     found += [
         (row.name, f"{row.kind}:{row.name}", row.dead, row.dead_cause)

@@ -1,0 +1,33 @@
+"""The bootstep with which a Celery worker moves dead letters from the broker to the table."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any, Final
+
+from celery import bootsteps
+from django.utils.module_loading import import_string
+
+#: Imported by name, because it belongs to a higher layer of this package.
+_MOVING: Final = "django_outbox.operations.dead_letter_mover.moving_in_background"
+_STOP: Final = "django_outbox.relay.process.Stop"
+
+
+class MovesDeadLetters(bootsteps.StartStopStep):
+    """A worker bootstep that runs the mover in a thread of the worker's main process."""
+
+    requires = ("celery.worker.components:Pool",)
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        self._running = ExitStack()
+
+    def start(self, worker: Any) -> None:
+        stop = import_string(_STOP)()
+        self._running.callback(stop.close)
+        self._running.enter_context(import_string(_MOVING)(stop))
+
+    def stop(self, worker: Any) -> None:
+        self._running.close()
+
+    terminate = stop

@@ -1,0 +1,31 @@
+"""The system check for ``OUTBOX["CONSUMERS"]["DEAD_LETTERS_IN"]``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from django.core import checks
+
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.operations.dead_letter_queues import dead_letter_queues, keeps_in_table
+from django_outbox.publishers.registry import all_brokers
+
+
+def check_table(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Check that a project which moves dead letters from a broker names the queues to move them from."""
+    if not keeps_in_table():
+        return
+    try:
+        has_broker = any(each.is_configured for each in all_brokers())
+        if not has_broker or dead_letter_queues():
+            return
+    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report these.
+        return
+    yield checks.Warning(
+        "OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] is 'table', but the settings name no dead-letter"
+        " queue, so nothing is moved.",
+        hint="List this service's queues under QUEUES. For a queue that Celery declares, add its"
+        " dead-letter queue to OUTBOX['TOPOLOGY']['DEAD_LETTER_QUEUES'].",
+        id="django_outbox.W160",
+    )

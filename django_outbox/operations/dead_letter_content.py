@@ -1,0 +1,40 @@
+"""Store the bytes of a dead letter in its row, encrypted if the project has a keyring."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from typing import Any
+
+from django.apps import apps
+
+from django_outbox.consumers.dead_letters import RawLetter
+from django_outbox.encryption.conf import DEFAULT, encryption_settings
+from django_outbox.idempotency.sealing import Binding, token_in
+from django_outbox.models import StoredDeadLetter
+
+
+def encrypts() -> bool:
+    """Return whether the project has a keyring, without loading it."""
+    is_installed = apps.is_installed("django_outbox.encryption")
+    return is_installed and DEFAULT in encryption_settings().providers
+
+
+def content_of(raw: RawLetter, fingerprint: str) -> dict[str, Any]:
+    """Return the value of ``StoredDeadLetter.content``. If it is encrypted, call ``verify_key()`` first."""
+    __traceback_hide__ = True
+    parts = [[name, None if value is None else b64encode(value).decode()] for name, value in raw]
+    content = {"parts": parts}
+    return _binding(fingerprint).encrypt(json.dumps(content)) if encrypts() else content
+
+
+def raw_in(row: StoredDeadLetter) -> RawLetter:
+    """Return the bytes of a row that is still dead, or raise ``EncryptionError``."""
+    __traceback_hide__ = True
+    token = token_in(row.content)
+    content: Any = json.loads(_binding(row.fingerprint).decrypt(token)) if token else row.content
+    return [(name, None if text is None else b64decode(text)) for name, text in content["parts"]]
+
+
+def _binding(fingerprint: str) -> Binding:
+    return Binding("django_outbox.storeddeadletter.content", fingerprint)

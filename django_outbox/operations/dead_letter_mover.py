@@ -1,0 +1,290 @@
+"""Move dead letters from the brokers to the table, if ``DEAD_LETTERS_IN`` is ``"table"``."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from datetime import UTC, datetime
+from functools import partial
+from hashlib import sha256
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from django.db import Error as DatabaseError
+from django.db import connections
+from django.db.models import F
+
+from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.consumers.dead_letters import DeadLetter, MovableStore, TakenLetter, Visit
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.clock import as_parameter, read_clock
+from django_outbox.databases.connecting import own_connection
+from django_outbox.deliveries.runners import start_thread
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
+from django_outbox.idempotency.sealing import verify_key
+from django_outbox.logs import class_name, messages_in_words
+from django_outbox.models import DeadLetterStatus, StoredDeadLetter
+from django_outbox.operations.dead_letter_content import content_of, encrypts
+from django_outbox.operations.dead_letter_queues import (
+    DeadLetterQueue,
+    dead_letter_queues,
+    keeps_in_table,
+)
+from django_outbox.operations.dead_letters import read
+from django_outbox.tenants import tenant_of
+from django_outbox.text import printable, shortened
+
+if TYPE_CHECKING:
+    from django_outbox.publishers.broker import QueueMonitor
+    from django_outbox.relay.process import Stop
+
+logger = logging.getLogger("django_outbox.operations.dead_letters")
+
+#: Seconds between two looks at the dead-letter queues.
+INTERVAL: Final = 3.0
+#: Seconds for which a queue is left alone after some of its dead letters could not be stored.
+_AFTER_FAILURE: Final = 30.0
+#: The size in bytes of the largest message that is moved, and of the messages in one INSERT. Encoding
+#: nearly doubles it, and MariaDB and MongoDB accept 16 MiB.
+LARGEST: Final = 8_000_000
+_REASON_LENGTH: Final = 1_000
+
+
+def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: False) -> Visit:
+    """Move the dead letters of one queue. Each leaves the broker only after its row has been committed.
+
+    :returns: The counts. ``moved`` can be less than ``total``, because one call moves a limited number.
+    :raises OutboxError: If the broker or the queue cannot be read.
+    """
+    if not isinstance(queue.store, MovableStore):
+        raise DeadLettersUnavailable(f"The broker of {queue.name!r} cannot move dead letters.")
+    if not _is_per_tenant():
+        _prepare(outbox_alias())  # Receive nothing that cannot be stored.
+    return queue.store.move(queue.name, partial(_keep, queue), is_stopped)
+
+
+def problem_of(visit: Visit) -> str:
+    """Return why dead letters stayed on the broker, or an empty string."""
+    refusals = (f"{messages_in_words(n)} stayed there: {why}" for why, n in visit.refused.items())
+    return "; ".join(filter(None, (visit.interruption, *refusals)))
+
+
+class DeadLetterMover:
+    """Watches the dead-letter queues and moves what arrives. Several processes may run one at the same time."""
+
+    def __init__(self) -> None:
+        self._queues = dead_letter_queues()
+        self._not_before: dict[str, float] = {}
+
+    def run(self, stop: Stop) -> None:
+        """Move dead letters until ``stop`` is set. Failures are logged and retried."""
+        brokers = {each.broker.alias: each.broker for each in self._queues.values()}
+        with ExitStack() as stack:
+            monitors = {
+                alias: stack.enter_context(closing(monitor))
+                for alias, broker in brokers.items()
+                if (monitor := broker.monitor()) is not None
+            }
+            while not stop.is_set:
+                empty = {key for each in monitors.items() for key in self._empty(*each)}
+                moved = self._move(stop, skip=empty)
+                # Even a busy mover pauses, so that other readers get the queue's lock.
+                stop.wait(0.2 if moved else INTERVAL)
+
+    def run_due(self, stop: Stop) -> int:
+        """Move the dead letters that are on the brokers now, and return their number."""
+        return self._move(stop, skip=set())
+
+    def _empty(self, alias: str, monitor: QueueMonitor) -> set[str]:
+        """Return the keys of the queues that need no visit, asking over a connection that stays open."""
+        try:
+            depths = monitor.read()
+        except Exception:  # The consumers of this process report an outage.
+            depths = monitor.queues
+        return {f"{alias}:{each.dead_letter_queue}" for each in depths if not each.dead}
+
+    def _move(self, stop: Stop, skip: set[str]) -> int:
+        moved = 0
+        for name, queue in self._queues.items():
+            if stop.is_set or queue.key in skip or monotonic() < self._not_before.get(name, 0):
+                continue
+            try:
+                visit = move_queue(queue, lambda: stop.is_set)
+            except Exception as error:  # No failure here may stop the consumers of this process.
+                visit = Visit(total=0, interruption=_in_words(error))
+            finally:
+                _release_connections()
+            moved += visit.moved
+            if visit.moved:
+                logger.info(
+                    "Moved from %r to the table: %s.",
+                    name,
+                    messages_in_words(visit.moved),
+                    extra={"event": "dead_letters_moved", "queue": name, "count": visit.moved},
+                )
+            if problem := problem_of(visit):
+                self._not_before[name] = monotonic() + _AFTER_FAILURE
+                logger.warning(
+                    "Could not move every dead letter from %r to the table: %s",
+                    name,
+                    problem,
+                    extra={"event": "dead_letters_not_moved", "queue": name, "reason": problem},
+                )
+        return moved
+
+
+def movers() -> list[DeadLetterMover]:
+    """Return the mover for a consumer process, or an empty list if the settings need none."""
+    return [DeadLetterMover()] if keeps_in_table() else []
+
+
+@contextmanager
+def moving_in_background(stop: Stop) -> Iterator[None]:
+    """Run the mover in a thread until the block ends. The thread avoids Django's pool, so the process may fork."""
+
+    def run(mover: DeadLetterMover) -> None:
+        for alias in connections if _is_per_tenant() else [outbox_alias()]:
+            connections[alias] = own_connection(alias)
+        mover.run(stop)
+
+    threads = [start_thread(partial(run, each), "outbox dead letters") for each in movers()]
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join(5)
+
+
+def _release_connections() -> None:
+    """Close this thread's connections, because it is idle most of the time."""
+    for connection in connections.all(initialized_only=True):
+        if not connection.in_atomic_block:
+            with suppress(DatabaseError):
+                connection.close()
+
+
+def _in_words(error: Exception) -> str:
+    """Describe an error. The text of other libraries' errors is left out, because it may quote a message."""
+    if isinstance(error, UnknownTenant):
+        return "their tenant does not exist"
+    return str(error) if isinstance(error, OutboxError | EncryptionError) else class_name(error)
+
+
+# Writing the rows.
+
+
+def _is_per_tenant() -> bool:
+    hook = configured()
+    return hook is not None and not hook.is_shared(StoredDeadLetter)
+
+
+def _prepare(alias: str) -> None:
+    if not has_table(StoredDeadLetter, alias):
+        hint = "they name no tenant, or " if _is_per_tenant() else ""
+        raise DeadLettersUnavailable(
+            f"{hint}the database {alias!r} has no table for dead letters. Run migrate."
+        )
+    if encrypts():
+        verify_key(alias)
+
+
+def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
+    """Commit the dead letters. Return an empty string for each stored one, and a reason for each other one."""
+    __traceback_hide__ = True
+    refusals = [f"larger than {LARGEST:,} bytes" if each.size > LARGEST else "" for each in taken]
+    hook = configured() if _is_per_tenant() else None
+    by_tenant: defaultdict[str | None, list[int]] = defaultdict(list)
+    for position, each in enumerate(taken):
+        if not refusals[position]:
+            by_tenant[_tenant(each.letter) if hook else None].append(position)
+    for tenant, positions in by_tenant.items():
+        try:
+            with hook.activate(tenant) if hook and tenant is not None else nullcontext():
+                if hook:
+                    _prepare(outbox_alias())
+                for part in _by_size([taken[each] for each in positions]):
+                    _store(outbox_alias(), queue, part)
+        except (DatabaseError, OutboxError, EncryptionError, UnknownTenant) as error:
+            if hook is None:
+                raise
+            for position in positions:  # One tenant's problem must not block the others.
+                refusals[position] = _in_words(error)
+    return refusals
+
+
+def _tenant(letter: DeadLetter) -> str | None:
+    try:
+        name = tenant_of(read(letter))
+    except MalformedMessage:
+        return None
+    return name and printable(name)
+
+
+def _by_size(taken: Sequence[TakenLetter]) -> Iterator[Sequence[TakenLetter]]:
+    start = size = 0
+    for position, each in enumerate(taken):
+        if size + each.size > LARGEST:
+            yield taken[start:position]
+            start, size = position, 0
+        size += each.size
+    yield taken[start:]
+
+
+def _store(alias: str, queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> None:
+    __traceback_hide__ = True
+    now, database = read_clock(alias), database_for(alias)
+    prefix = f"{queue.key}\0".encode()
+    by_print = {sha256(prefix + each.identity).hexdigest(): each for each in taken}
+    rows = {key: _row(alias, queue, each, key, now) for key, each in by_print.items()}
+    stored = StoredDeadLetter.objects.using(alias)
+
+    def write() -> None:
+        with database.durable():
+            found = stored.filter(fingerprint__in=list(rows)).values_list("fingerprint", flat=True)
+            known = set(found)
+            if new := [row for key, row in rows.items() if key not in known]:
+                database.insert_missing(new)
+            for key in sorted(key for key in known if by_print[key].may_recur):
+                # A requeued message that fails again within a second has the same bytes, so this may be a
+                # new dead letter. Showing a redelivery again is better than losing that one.
+                again = stored.filter(fingerprint=key).exclude(status=DeadLetterStatus.DISCARDED)
+                again.update(
+                    status=DeadLetterStatus.DEAD,
+                    content=rows[key].content,
+                    arrivals=F("arrivals") + 1,
+                    changed_at=rows[key].changed_at,
+                )
+
+    database.retrying(write)
+
+
+def _row(
+    alias: str, queue: DeadLetterQueue, taken: TakenLetter, fingerprint: str, now: datetime
+) -> StoredDeadLetter:
+    __traceback_hide__ = True
+    letter, connection = taken.letter, connections[alias]
+    # The time comes from a header, which can hold a year that no database accepts.
+    at = letter.given_up_at
+    is_plausible = at is not None and datetime(1971, 1, 1, tzinfo=UTC) < at
+    return StoredDeadLetter(
+        fingerprint=fingerprint,
+        queue=queue.key,
+        original_queue=_storable(letter.queue, 255),
+        message_id=letter.id,
+        topic=_storable(letter.topic, 255),
+        reason=_storable(letter.reason, _REASON_LENGTH),
+        cause=printable(letter.cause).encode("ascii", "replace").decode()[:CAUSE_LENGTH],
+        content=content_of(taken.raw, fingerprint),
+        dead_at=as_parameter(min(at, now) if at and is_plausible else now, connection),
+        changed_at=as_parameter(now, connection),
+    )
+
+
+def _storable(text: str, length: int) -> str:
+    return shortened(text, length).replace("\0", "\ufffd").encode(errors="replace").decode()

@@ -1,0 +1,46 @@
+"""The brokers' dead-letter queues, with the names under which they are stored and shown."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.dead_letters import DeadLetterStore, SeveralStores
+from django_outbox.publishers.broker import Broker
+from django_outbox.publishers.registry import all_brokers
+
+#: A queue's dead letters can be on the broker and in the table. The place that ``DEAD_LETTERS_IN`` selects is
+#: shown under the queue's name, and the other one under that name with one of these suffixes.
+ON_BROKER: Final = "@broker"
+IN_TABLE: Final = "@table"
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterQueue:
+    """One dead-letter queue that the settings name."""
+
+    broker: Broker
+    store: DeadLetterStore
+    name: str
+    """Its name on the broker."""
+
+    @property
+    def key(self) -> str:
+        """Return the value of ``StoredDeadLetter.queue`` for this queue."""
+        return f"{self.broker.alias}:{self.name}"
+
+
+def keeps_in_table() -> bool:
+    """Return whether the settings ask for dead letters to be moved to the table."""
+    return outbox_settings().consumers.dead_letters_in == "table"
+
+
+def dead_letter_queues() -> dict[str, DeadLetterQueue]:
+    """Return the configured dead-letter queues by the names that users see. This connects to no broker."""
+    brokers = {each.alias: each for each in all_brokers() if each.is_configured}
+    stores = {alias: each.dead_letters() for alias, each in brokers.items()}
+    return {
+        shown: DeadLetterQueue(brokers[alias], stores[alias], name)
+        for shown, (alias, name) in SeveralStores(stores).places.items()
+    }

@@ -1,0 +1,67 @@
+"""Add the dead letters in the table to the status, and let pruning delete the expired ones."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.models import DeadLetterStatus
+from django_outbox.operations.dead_letter_queues import IN_TABLE, keeps_in_table
+from django_outbox.operations.dead_letter_table import DeadLetterTable, expired
+from django_outbox.operations.extensions import StatusExtension, add_extension
+from django_outbox.operations.flow import FlowRow
+from django_outbox.operations.prune import register_expired
+from django_outbox.operations.selection import Selection
+from django_outbox.operations.stats import Count, Stats
+
+#: The maximum number of rows that are counted for one queue. Only an index is read.
+COUNTED: Final = 100_000
+#: The most frequent cause is taken from this many of the newest rows.
+_SAMPLE: Final = 200
+
+
+def install() -> None:
+    """Register the status extension and the retention. Called when the app is ready."""
+    add_extension(StoredLettersStatus())
+    for status in DeadLetterStatus:
+        name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
+        register_expired(name, partial(expired, status))
+
+
+class StoredLettersStatus(StatusExtension):
+    """Counts a queue's dead letters in the table together with those that are still on the broker."""
+
+    def extend(self, stats: Stats, database: str) -> Stats:
+        """Add the table's counts to ``dead_letters`` and to the rows of the queues."""
+        if not stats.dead_letters and not keeps_in_table():
+            return stats  # The project has no dead-letter queue.
+        try:
+            table = DeadLetterTable(database)
+        except (ImproperlyConfiguredOutbox, ImportError):  # The system checks report it.
+            return stats
+        numbers, flow = dict(stats.dead_letters), stats.flow
+        for queue in table.queues():
+            rows = table.matching(queue, Selection())
+            number = rows.order_by("id").values("id")[:COUNTED].count()
+            if not number:
+                continue
+            causes = Counter(rows.order_by("-id").values_list("cause", flat=True)[:_SAMPLE])
+            cause = max(causes, key=causes.__getitem__, default="")
+            numbers[queue] = (numbers.get(queue) or 0) + number
+            flow = tuple(
+                _with_stored(row, number, cause)
+                if row.dead_letter_queue == queue.removesuffix(IN_TABLE)
+                else row
+                for row in flow
+            )
+        return replace(stats, dead_letters=numbers, flow=flow)
+
+
+def _with_stored(row: FlowRow, number: int, cause: str) -> FlowRow:
+    # If the broker does not answer, it may have more.
+    is_lower_bound = row.dead is None or number == COUNTED
+    total = number + (row.dead.number if row.dead else 0)
+    return replace(row, dead=Count(total, is_lower_bound), dead_cause=cause)

@@ -1,0 +1,265 @@
+"""Search, requeue and discard the dead letters that were moved from the brokers to the database."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial, reduce
+from operator import or_
+from time import monotonic
+from typing import Final, NoReturn
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import Count, Max, Q, QuerySet
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.dead_letters import (
+    DeadLetter,
+    Decision,
+    MovableStore,
+    RawLetter,
+    SendBack,
+    Visit,
+)
+from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.locations import has_table
+from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
+from django_outbox.models import DeadLetterStatus, StoredDeadLetter
+from django_outbox.operations.dead_letter_content import raw_in
+from django_outbox.operations.dead_letter_queues import (
+    IN_TABLE,
+    dead_letter_queues,
+    keeps_in_table,
+)
+from django_outbox.operations.dead_letters import GROUPS, PAGE, FoundLetters, Group, log_change
+from django_outbox.operations.selection import Selection
+from django_outbox.routing import pattern_regex
+
+#: The number of dead letters that are requeued or discarded in one step.
+STEP: Final = 200
+
+
+class DeadLetterTable:
+    """Presents the rows of each dead-letter queue under that queue's name."""
+
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+        self._configured = {}
+        self._keys: dict[str, str] = {}
+        """The value of the column ``queue``, by the name that is shown."""
+        if not has_table(StoredDeadLetter, alias):
+            return
+        is_on, filled = keeps_in_table(), set(stored_queues(alias))
+        for name, queue in (dead_letter_queues() if is_on or filled else {}).items():
+            if is_on or queue.key in filled:
+                shown = name if is_on else name + IN_TABLE
+                self._configured[shown], self._keys[shown] = queue, queue.key
+        for key in sorted(filled - set(self._keys.values())):  # no longer in the settings
+            self._keys[key.removeprefix(":") + IN_TABLE] = key
+
+    def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
+        """Return all dead-letter queues, or those that have these names or belong to queues that have them."""
+        return tuple(
+            shown
+            for shown in self._keys
+            if not names or any(self._belongs(shown, name) for name in names)
+        )
+
+    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
+        """Return the number of dead letters in each queue."""
+        return {queue: self.matching(queue, Selection()).count() for queue in queues}
+
+    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+        """Return one page of the matching dead letters, and count all of them by cause, and by topic and reason."""
+        matching = self.matching(queue, selection)
+        rest = matching.filter(id__gt=selection.after).order_by("id")
+        rest = rest if with_bodies else rest.defer("content")
+        rows = list(rest if selection.message_ids else rest[: PAGE + 1])
+        has_more = not selection.message_ids and len(rows) > PAGE
+        if has_more:
+            rows.pop()
+        grouped = matching.values_list("topic", "reason").annotate(
+            number=Count("id"), latest=Max("dead_at")
+        )
+        groups = tuple(
+            Group(topic, reason, number, as_utc(latest))
+            for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
+        )
+        causes = Counter(dict(matching.values_list("cause").annotate(Count("id"))))
+        total = causes.total()
+        return FoundLetters(
+            queue,
+            tuple(self._with_body(queue, row) if with_bodies else _letter(row) for row in rows),
+            Visit(total, seen=total),
+            groups=groups,
+            matching=total,
+            causes=tuple(causes.most_common(GROUPS)),
+            next_after=rows[-1].id if has_more else 0,
+        )
+
+    def change(
+        self,
+        queue: str,
+        selection: Selection,
+        decision: Decision,
+        *,
+        reason: str = "",
+        progress: Callable[[int], object] = lambda seen: None,
+        seconds: float | None = None,
+    ) -> Visit:
+        """Requeue or discard the matching dead letters after ``selection.after``, oldest first, in steps.
+
+        Rows that arrive meanwhile are left alone, so that messages which fail again end the action.
+        """
+        rows = StoredDeadLetter.objects.using(self.alias)
+        newest = rows.order_by("-id").values_list("id", flat=True).first() or 0
+        matching = self.matching(queue, selection).filter(id__lte=newest)
+        ordered = matching.order_by("id").values_list("id", flat=True)
+        visit, began = Visit(total=0, last=selection.after), monotonic()
+        with ExitStack() as stack:
+            send: SendBack | None = None
+            while ids := list(ordered.filter(id__gt=visit.last)[:STEP]):
+                is_late = visit.seen and seconds is not None and monotonic() - began > seconds
+                if is_late or visit.interruption:
+                    visit.total += matching.filter(id__gt=visit.last).count()
+                    break
+                step = rows.filter(id__in=ids, status=DeadLetterStatus.DEAD)
+                if decision is Decision.REQUEUE:
+                    send = send or stack.enter_context(self._returning(queue))
+                    self._requeue(step, send, visit)
+                elif decision is Decision.DISCARD:
+                    visit.discarded += self._mark(step, DeadLetterStatus.DISCARDED)
+                visit.total, visit.seen = visit.total + len(ids), visit.seen + len(ids)
+                visit.last = visit.last if visit.interruption else ids[-1]
+                progress(visit.seen)
+        log_change(queue, visit, reason)
+        return visit
+
+    def matching(self, queue: str, selection: Selection) -> QuerySet[StoredDeadLetter]:
+        """Return the queue's rows that are still dead, with the same filters as ``Selection.selects``."""
+        rows = _dead(self.alias).filter(queue=self._keys[queue])
+        if selection.topics:
+            topics = (Q(topic__regex=pattern_regex(each)) for each in selection.topics)
+            rows = rows.filter(reduce(or_, topics))
+        if selection.error:
+            rows = rows.filter(reason__icontains=selection.error)
+        if selection.cause:
+            rows = rows.filter(cause=selection.cause)
+        if selection.message_ids:
+            rows = rows.filter(message_id__in=selection.message_ids)
+        connection = connections[self.alias]
+        if selection.since is not None:
+            rows = rows.filter(dead_at__gte=as_parameter(selection.since, connection))
+        if selection.until is not None:
+            rows = rows.filter(dead_at__lt=as_parameter(selection.until, connection))
+        return rows
+
+    def of_messages(self, ids: Collection[UUID]) -> list[tuple[str, StoredDeadLetter]]:
+        """Return the rows of these messages in every status, oldest first, each with its queue's shown name."""
+        if not self._keys:
+            return []
+        names = {key: shown for shown, key in self._keys.items()}
+        rows = StoredDeadLetter.objects.using(self.alias).filter(message_id__in=ids)
+        return [
+            (names.get(row.queue, row.queue.removeprefix(":")), row)
+            for row in rows.defer("content").order_by("id")
+        ]
+
+    def _belongs(self, shown: str, name: str) -> bool:
+        queue = self._configured.get(shown)
+        if name == shown or queue is None:
+            return name == shown
+        own = name.removeprefix(f"{queue.broker.alias}:")
+        return queue.name in queue.store.queues([own])
+
+    def _store(self, queue: str) -> MovableStore:
+        found = self._configured.get(queue)
+        if found is None or not isinstance(found.store, MovableStore):
+            raise DeadLettersUnavailable(
+                f"The queue of {queue!r} is no longer in the settings. Add it again, or discard its"
+                " dead letters."
+            )
+        return found.store
+
+    def _returning(self, queue: str) -> AbstractContextManager[SendBack]:
+        return self._store(queue).returning(self._configured[queue].name)
+
+    def _with_body(self, queue: str, row: StoredDeadLetter) -> DeadLetter:
+        __traceback_hide__ = True
+        try:
+            whole = self._store(queue).restore(raw_in(row))
+        except (EncryptionError, DeadLettersUnavailable) as error:
+            return replace(_letter(row), decode=partial(_unreadable, f"cannot be read: {error}"))
+        return replace(_letter(row), headers=whole.headers, body=whole.body, decode=whole.decode)
+
+    def _requeue(self, step: QuerySet[StoredDeadLetter], send: SendBack, visit: Visit) -> None:
+        """Publish the rows, and mark those that the broker has confirmed. No lock is held while it waits."""
+        __traceback_hide__ = True
+        rows: list[StoredDeadLetter] = []
+        raws: list[RawLetter] = []
+        for row in step.order_by("id"):
+            try:
+                raws.append(raw_in(row))
+            except EncryptionError as error:
+                visit.refused[f"the content cannot be decrypted ({type(error).__name__})"] += 1
+            else:
+                rows.append(row)
+        by_arrivals: defaultdict[int, list[int]] = defaultdict(list)
+        for position in send(raws, visit):
+            by_arrivals[rows[position].arrivals].append(rows[position].id)
+            visit.requeued += 1
+        for arrivals, ids in by_arrivals.items():
+            # A message that has already failed again keeps its row.
+            self._mark(step.filter(id__in=ids, arrivals=arrivals), DeadLetterStatus.REQUEUED)
+
+    def _mark(self, rows: QuerySet[StoredDeadLetter], status: DeadLetterStatus) -> int:
+        now = as_parameter(read_clock(self.alias), connections[self.alias])
+        return rows.update(status=status, content=None, changed_at=now)
+
+
+def stored_queues(alias: str) -> Iterator[str]:
+    """Yield each value of the column ``queue`` that has dead rows, with one index lookup for each."""
+    keys, key = _dead(alias).order_by("queue").values_list("queue", flat=True), ""
+    while key := keys.filter(queue__gt=key).first() or "":
+        yield key
+
+
+def expired(status: DeadLetterStatus, alias: str) -> QuerySet[StoredDeadLetter] | None:
+    """Return the rows with this status that ``OUTBOX["RETENTION"]`` no longer keeps."""
+    retention = outbox_settings().retention
+    age: timedelta | None = {
+        DeadLetterStatus.DEAD: retention.dead,
+        DeadLetterStatus.REQUEUED: retention.published,
+        DeadLetterStatus.DISCARDED: retention.discarded,
+    }[status]
+    if age is None or not has_table(StoredDeadLetter, alias):
+        return None
+    rows = StoredDeadLetter.objects.using(alias).filter(status=status)
+    return rows.filter(changed_at__lt=DatabaseNow() - age).order_by("changed_at")
+
+
+def _dead(alias: str) -> QuerySet[StoredDeadLetter]:
+    return StoredDeadLetter.objects.using(alias).filter(status=DeadLetterStatus.DEAD)
+
+
+def _letter(row: StoredDeadLetter) -> DeadLetter:
+    return DeadLetter(
+        id=row.message_id,
+        topic=row.topic,
+        reason=row.reason,
+        queue=row.original_queue,
+        given_up_at=as_utc(row.dead_at),
+        cause=row.cause,
+        headers={},
+        body=b"",
+        decode=partial(_unreadable, "was not loaded"),
+    )
+
+
+def _unreadable(why: str) -> NoReturn:
+    raise MalformedMessage("the stored content", why)

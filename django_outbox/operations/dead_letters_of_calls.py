@@ -1,0 +1,83 @@
+"""Requeue the dead letters whose external calls an operator has resolved."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+from uuid import UUID
+
+from django_outbox.consumers.dead_letters import Decision, Visit
+from django_outbox.encryption.tenancy import configured
+from django_outbox.exceptions import OutboxError
+from django_outbox.models import ExternalCall
+from django_outbox.operations.dead_deliveries import DeadDeliveries
+from django_outbox.operations.dead_letter_queues import IN_TABLE, ON_BROKER, dead_letter_queues
+from django_outbox.operations.dead_letter_stores import AllDeadLetters
+from django_outbox.operations.dead_letter_table import DeadLetterTable
+from django_outbox.operations.dead_letters import SearchableStore
+from django_outbox.operations.selection import Selection
+from django_outbox.tenants import current_tenant, scoped_id
+
+#: The most pairs of a dead letter and a tenant that are compared with the calls, for one queue.
+_PAIRS: Final = 500_000
+
+
+def requeue_for(calls: Sequence[ExternalCall], reason: str = "") -> dict[str, Visit]:
+    """Requeue each call's message in the queues of the call's consumer, and return the counts by queue.
+
+    The same message is left alone in the dead-letter queues of other consumers. If a broker cannot be
+    reached, its queue's ``interruption`` says so.
+    """
+    stores = AllDeadLetters(needs_database=True, is_bounded=True)
+    wanted: defaultdict[str, set[UUID]] = defaultdict(set)
+    for consumer in {call.consumer for call in calls}:
+        for queue in _queues_of(consumer, stores.queues()):
+            wanted[queue].update(call.message_id for call in calls if call.consumer == consumer)
+    visits = {}
+    # Tables come last, so that they include what is moved there while the broker is read.
+    for queue in sorted(wanted, key=lambda name: (not name.endswith(ON_BROKER), name)):
+        store = stores.store_of(queue)
+        try:
+            if ids := tuple(_message_ids(wanted[queue], store, queue)):
+                selection = Selection(message_ids=ids)
+                visits[queue] = store.change(queue, selection, Decision.REQUEUE, reason=reason)
+        except OutboxError as error:
+            visits[queue] = Visit(total=0, interruption=str(error))
+    return visits
+
+
+def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
+    """Yield the dead-letter queues that can hold this consumer's messages."""
+    readers = {
+        name: next(
+            (q.consumers for q in each.broker.queues() if q.dead_letter_queue == each.name), ()
+        )
+        for name, each in dead_letter_queues().items()
+    }
+    # A queue that names no consumers can be read by any.
+    own = {name for name, names in readers.items() if consumer in names} or {
+        name for name, names in readers.items() if not names
+    }
+    for queue in shown:
+        plain = queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)
+        if queue == f"consumer:{consumer}" or plain in own:
+            yield queue
+
+
+def _message_ids(of_calls: set[UUID], store: SearchableStore, queue: str) -> Iterable[UUID]:
+    """Return the message ids of the calls. A tenant's call stores only a hash of the id and the tenant."""
+    hook = configured()
+    if hook is None:
+        return of_calls
+    active = current_tenant()
+    tenants = [None, *([active] if active is not None else map(str, hook.names()))]
+    candidates: Iterable[UUID]
+    if isinstance(store, DeadDeliveries | DeadLetterTable):
+        newest = store.matching(queue, Selection()).order_by("-id")
+        candidates = newest.values_list("message_id", flat=True)[: _PAIRS // len(tenants)]
+    else:
+        candidates = (letter.id for letter in store.find(queue, Selection()).letters)
+    return {
+        each for each in candidates if any(scoped_id(each, name) in of_calls for name in tenants)
+    }
