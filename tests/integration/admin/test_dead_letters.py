@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from io import StringIO
 from typing import Any
 from uuid import uuid4
 
 import pika
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.core.management import call_command
+from django.urls import reverse
 
 from django_outbox import Message
+from django_outbox.models import ExternalCall
 from tests.integration.admin.conftest import LIST, NAME, TOPIC
 from tests.support.plants import Plant
 from tests.support.publishing import make_message
@@ -162,3 +166,47 @@ def test_a_broker_that_does_not_answer_is_said_on_the_page(browse, plant, outbox
 
 def test_without_rabbitmq_the_page_says_so(browse):
     assert browse("view").get(PAGE).status_code == 200
+
+
+def test_a_request_reads_only_the_start_of_a_queue_and_says_so(browse, plant, letters, monkeypatch):
+    monkeypatch.setattr("django_outbox.operations.dead_letter_stores.REACH", 1)
+    client = browse("view", "discard")
+    found = client.get(PAGE, {"id": letters[1]}).context["found"]
+    assert (found.letters, found.is_cut) == ((), True)
+    form = {"action": "discard", "_selected_action": letters[1], "reason": "merged"}
+    page = client.post(PAGE, form, follow=True)
+    assert [each.level_tag for each in page.context["messages"]] == ["warning", "warning"]
+    assert len(plant.dead_letters(2)) == 2
+
+
+def test_moved_letters_are_listed_and_shown_without_what_is_personal(
+    browse, plant, letters, outbox_settings
+):
+    outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})
+    client, queue = browse("view"), plant.dead_letter_queue
+    assert client.get(PAGE).context["numbers"] == {queue: 0, f"{queue}@broker": 2}
+    call_command("outbox_dead_letters", "--move", stdout=StringIO())
+    assert client.get(PAGE).context["numbers"] == {queue: 2}
+    assert not client.get(PAGE, {"cause": "raised"}).context["found"].letters
+    shown = client.get(PAGE, {"queue": queue, "id": letters[1]}).content.decode()
+    assert "&quot;id&quot;: 17" in shown
+    assert NAME not in shown
+
+
+@pytest.mark.parametrize("place", ["broker", "table"])
+def test_resolving_a_call_requeues_its_dead_letter_for_those_who_may(
+    browse, plant, letters, outbox_settings, place
+):
+    outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": place})
+    if place == "table":
+        call_command("outbox_dead_letters", "--move", stdout=StringIO())
+    resolving = ("view_externalcall", "resolve_externalcall")
+    for letter, client in zip(
+        letters, (browse(*resolving), browse(*resolving, "requeue")), strict=True
+    ):
+        call = ExternalCall.objects.create(consumer="pay", message_id=letter, state="unknown")
+        answer = {"confirmed": 1, "effect": "no", "reason": "not charged", "requeue": "on"}
+        address = reverse("admin:django_outbox_externalcall_resolve")
+        client.post(address, {"_selected_action": call.pk, **answer})
+    assert plant.broker.count(plant.queue) == 1
+    assert plant.broker.channel.basic_get(plant.queue, auto_ack=True)[1].message_id == letters[1]

@@ -1,0 +1,252 @@
+"""Dead letters are moved from a real RabbitMQ to the table, and managed there."""
+
+from datetime import timedelta
+from io import StringIO
+from uuid import uuid4
+
+import pika
+import pytest
+from django.core import checks
+from django.core.management import CommandError, call_command
+from django.db import OperationalError
+
+from django_outbox.consumers.dead_letters import Decision
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.encryption import rotation
+from django_outbox.encryption.exceptions import StillInUse
+from django_outbox.models import StoredDeadLetter
+from django_outbox.operations import dead_letter_mover, dead_letter_table
+from django_outbox.operations.dead_letter_content import raw_in
+from django_outbox.operations.dead_letter_mover import move_queue, moving_in_background
+from django_outbox.operations.dead_letter_queues import dead_letter_queues
+from django_outbox.operations.dead_letter_table import DeadLetterTable
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.prune import prune
+from django_outbox.operations.selection import Selection
+from django_outbox.operations.status import collect_status
+from django_outbox.rabbitmq.subscription import Delivery
+from django_outbox.relay.process import Stop
+from tests.conftest import WITH_MONGODB
+from tests.integration.brokers.test_dead_letters import give_up
+from tests.integration.encryption.conftest import entry, rings
+from tests.support.plants import Plant
+from tests.support.publishing import make_message, make_messages
+from tests.support.threads import wait_until
+
+__all__ = ["rings"]
+
+IN_TABLE = {"DEAD_LETTERS_IN": "table"}
+rows = StoredDeadLetter.objects.order_by("id")
+
+
+@pytest.fixture
+def plant(request, database, rabbitmq, outbox_settings):
+    made = Plant(rabbitmq, TYPE=getattr(request, "param", "classic"))
+    outbox_settings(TOPOLOGY=made.settings, CONSUMERS=IN_TABLE)
+    yield made
+    made.remove()
+
+
+def run(*arguments):
+    out = StringIO()
+    call_command("outbox_dead_letters", *arguments, stdout=out, stderr=StringIO())
+    return out.getvalue()
+
+
+def statuses():
+    return list(rows.values_list("status", flat=True))
+
+
+def move(plant):
+    return move_queue(dead_letter_queues()[plant.dead_letter_queue])
+
+
+def wait_for(plant, queue, number):
+    wait_until(lambda: plant.broker.count(queue) == number, f"{queue} has {number} messages")
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_letters_are_moved_searched_counted_requeued_discarded_and_pruned(plant, monkeypatch):
+    monkeypatch.setattr(dead_letter_table, "STEP", 2)
+    monkeypatch.setattr(dead_letter_table, "PAGE", 2)
+    queue, issued = plant.dead_letter_queue, make_messages(3)
+    paid = make_message(topic="invoice.paid", body='{"n": 4711}')
+    give_up(plant, *issued, **{"x-outbox-cause": "missing_key"})
+    give_up(plant, paid, reason="no such account \0\U0001f600", **{"x-outbox-cause": "raised"})
+    run("--move")
+    wait_for(plant, queue, 0)
+
+    table = DeadLetterTable("default")
+    found = table.find(queue, Selection())
+    assert found.causes == (("missing_key", 3), ("raised", 1))
+    assert [(each.topic, each.number) for each in found.groups] == [
+        ("invoice.issued", 3),
+        ("invoice.paid", 1),
+    ]
+    second = table.find(queue, Selection(after=found.next_after))
+    assert [each.id for each in found.letters + second.letters] == [m.id for m in [*issued, paid]]
+    for selection in (Selection(error="ACCOUNT"), Selection(topics=("*.paid",))):
+        assert [each.id for each in table.find(queue, selection).letters] == [paid.id]
+    assert "4711" in run("--queue", plant.queue, "--id", str(paid.id))
+    stats = collect_status()
+    assert stats.dead_letters == {queue: 4}
+    assert [(row.dead.number, row.dead_cause) for row in stats.flow] == [(4, "missing_key")]
+    assert ("dead_letters", queue) in [(each.code, each.subject) for each in diagnose(stats)]
+
+    run("--requeue", "--cause", "missing_key")
+    wait_for(plant, plant.queue, 3)
+    _, properties, body = plant.broker.channel.basic_get(plant.queue, auto_ack=True)
+    assert (properties.message_id, body) == (str(issued[0].id), issued[0].body.encode())
+    assert "x-outbox-attempts" not in properties.headers
+    assert statuses() == ["requeued"] * 3 + ["dead"]
+    assert [(name, row.status) for name, row in table.of_messages([paid.id])] == [(queue, "dead")]
+    rows.update(changed_at=DatabaseNow() - timedelta(days=400))
+    prune()
+    assert statuses() == ["dead"]
+    run("--discard", "--all", "--reason", "merged")
+    assert list(rows.values_list("status", "content")) == [("discarded", None)]
+    assert collect_status().dead_letters == {queue: 0}
+
+
+@pytest.mark.parametrize("plant", ["quorum"], indirect=True)
+def test_a_redelivery_adds_no_row_and_does_not_undo_a_discard(plant, monkeypatch):
+    first, second = make_messages(2)
+    give_up(plant, first, second)
+    with monkeypatch.context() as patch:
+        patch.setattr(Delivery, "ack", lambda self: None)  # The process ends after the commit.
+        assert move(plant).moved == 2
+    run("--queue", plant.dead_letter_queue, "--discard", "--id", str(first.id), "--reason", "x")
+    plant.wait_for_dead(2)
+    wait_until(lambda: move(plant).moved == 2, "they are moved again")
+    assert statuses() == ["discarded", "dead"]
+
+
+def test_nothing_is_acknowledged_if_the_commit_fails(plant, database, monkeypatch):
+    def fail(self, rows):
+        raise OperationalError
+
+    give_up(plant, make_message())
+    monkeypatch.setattr(type(database), "insert_missing", fail)
+    with pytest.raises(OperationalError):
+        move(plant)
+    wait_for(plant, plant.dead_letter_queue, 1)
+    assert statuses() == []
+
+
+def test_a_message_that_fails_again_before_its_row_is_marked_stays_dead(plant, monkeypatch):
+    message = make_message()
+    give_up(plant, message)
+    move(plant)
+    mark = DeadLetterTable._mark
+
+    def mark_late(*arguments):
+        give_up(plant, message)
+        wait_until(lambda: move(plant).moved, "it is moved again")
+        return mark(*arguments)
+
+    monkeypatch.setattr(DeadLetterTable, "_mark", mark_late)
+    run("--queue", plant.dead_letter_queue, "--requeue", "--all")
+    assert statuses() == ["dead"]
+
+
+def test_a_row_is_marked_only_after_its_own_queue_has_confirmed(plant):
+    give_up(plant, make_message(), **{"x-outbox-queue": plant.dead_letter_queue})
+    move(plant)
+    plant.broker.channel.queue_delete(plant.queue)
+    with pytest.raises(CommandError):
+        run("--requeue", "--all")
+    assert statuses() == ["dead"]
+    assert plant.broker.count(plant.dead_letter_queue) == 0
+
+
+def test_an_action_continues_where_its_time_ran_out(plant, monkeypatch):
+    monkeypatch.setattr(dead_letter_table, "STEP", 2)
+    give_up(plant, *make_messages(3))
+    move(plant)
+    table, queue = DeadLetterTable("default"), plant.dead_letter_queue
+    first = table.change(queue, Selection(), Decision.REQUEUE, seconds=0)
+    assert (first.requeued, first.seen, first.total) == (2, 2, 3)
+    rest = table.change(queue, Selection(after=first.last), Decision.REQUEUE, seconds=0)
+    assert (rest.requeued, rest.seen, rest.total) == (1, 1, 1)
+
+
+def test_a_letter_that_is_too_large_stays_on_the_broker_and_blocks_no_other(plant, monkeypatch):
+    monkeypatch.setattr(dead_letter_mover, "LARGEST", 1000)
+    give_up(plant, make_message(body=f'{{"a": "{"x" * 1000}"}}'), *make_messages(5))
+    visit = move(plant)
+    assert (visit.moved, visit.refused.total(), rows.count()) == (5, 1, 5)
+    wait_for(plant, plant.dead_letter_queue, 1)
+    assert collect_status().dead_letters == {plant.dead_letter_queue: 6}
+    assert f"{plant.dead_letter_queue}@broker" in run()
+
+
+def test_any_bytes_are_kept_encrypted_and_follow_a_key_rotation(plant, rings):
+    body, at = b"Ada Lovelace \xff\0", {"x-outbox-dead-at": "0001-01-01T00:00:00+14:00"}
+    properties = pika.BasicProperties(headers={"name": b"\xfe", **at}, type="t" * 255)
+    plant.send_to_queue(body, properties, plant.dead_letter_queue)
+    plant.wait_for_dead(1)
+    move(plant)
+    assert list(rows.get().content) == ["$encrypted"]
+    rings(default=[entry("b"), entry("a", "retired")])
+    with pytest.raises(StillInUse, match="storeddeadletter"):
+        rotation.destroy("default", "a", lambda seconds: None)
+    call_command("outbox_reencrypt", "django_outbox.storeddeadletter", stdout=StringIO())
+    rings(default=[entry("b")])
+    run("--requeue", "--all")
+    wait_for(plant, plant.queue, 1)
+    _, again, sent = plant.broker.channel.basic_get(plant.queue, auto_ack=True)
+    assert (sent, again.headers["name"], again.type) == (body, b"\xfe", "t" * 255)
+
+
+def test_without_a_keyring_the_bytes_are_stored_in_plaintext(plant, settings):
+    settings.OUTBOX_ENCRYPTION = {}
+    message = make_message()
+    give_up(plant, message)
+    move(plant)
+    assert list(rows.get().content) == ["parts"]
+    assert dict(raw_in(rows.get()))["body"] == message.body.encode()
+
+
+def test_rows_stay_reachable_after_the_option_or_their_queue_is_removed(plant, outbox_settings):
+    give_up(plant, *make_messages(2))
+    move(plant)
+    name = f"{plant.dead_letter_queue}@table"
+    outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={})
+    assert collect_status().dead_letters[name] == 2
+    run("--queue", name, "--requeue", "--id", str(rows.first().message_id))
+    outbox_settings(TOPOLOGY={"URL": plant.broker.url}, CONSUMERS=IN_TABLE)
+    assert "django_outbox.W160" in [each.id for each in checks.run_checks(tags=["django_outbox"])]
+    with pytest.raises(CommandError):
+        run("--requeue", "--all")
+    run("--discard", "--all", "--reason", "gone")
+    assert statuses() == ["requeued", "discarded"]
+
+
+def test_dead_rows_expire_only_if_the_retention_says_so(plant, outbox_settings):
+    give_up(plant, *make_messages(2))
+    move(plant)
+    rows.filter(pk=rows.first().pk).update(changed_at=DatabaseNow() - timedelta(days=2))
+    outbox_settings(RETENTION={"dead": timedelta(days=1)})
+    assert prune().others["dead_letters"] == 1
+    assert statuses() == ["dead"]
+
+
+def test_outbox_consume_moves_what_it_has_dead_lettered(plant):
+    plant.send_to_queue(b"not an event", pika.BasicProperties(message_id=str(uuid4())))
+    wait_for(plant, plant.queue, 1)
+
+    def consume():
+        call_command("outbox_consume", "--queue", plant.queue, "--once", stdout=StringIO())
+        return statuses()
+
+    wait_until(consume, "it is in the table")
+    assert rows.get().original_queue == plant.queue
+
+
+def test_a_running_mover_notices_new_dead_letters(plant, monkeypatch):
+    monkeypatch.setattr(dead_letter_mover, "INTERVAL", 0.05)
+    stop = Stop()
+    with moving_in_background(stop):
+        plant.send_to_queue(b"{}", pika.BasicProperties(), plant.dead_letter_queue)
+        wait_until(rows.exists, "it is in the table")
+    stop.close()
