@@ -121,6 +121,8 @@ OUTBOX: dict[str, Any] = {
     "ROUTES": [("#", {"published_by": env.str("OUTBOX_PUBLISHED_BY", default="relay")})],
     # `outbox_topology` creates these queues on RabbitMQ.
     "TOPOLOGY": {"EXCHANGE": EXCHANGE, "QUEUES": QUEUES},
+    # Consumers move the broker's dead letters to the database, where the admin can search them.
+    "CONSUMERS": {"DEAD_LETTERS_IN": "table"},
 }
 if django.VERSION >= (6, 0):
     # The calls of Django's own tasks commit with their callers, too.

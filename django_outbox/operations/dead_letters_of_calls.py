@@ -23,13 +23,15 @@ from django_outbox.tenants import current_tenant, scoped_id
 _PAIRS: Final = 500_000
 
 
-def requeue_for(calls: Sequence[ExternalCall], reason: str = "") -> dict[str, Visit]:
+def requeue_for(
+    calls: Sequence[ExternalCall], reason: str = "", *, is_bounded: bool = True
+) -> dict[str, Visit]:
     """Requeue each call's message in the queues of the call's consumer, and return the counts by queue.
 
     The same message is left alone in the dead-letter queues of other consumers. If a broker cannot be
-    reached, its queue's ``interruption`` says so.
+    reached, its queue's ``interruption`` says so. With ``is_bounded``, only the start of a broker's queue is read.
     """
-    stores = AllDeadLetters(needs_database=True, is_bounded=True)
+    stores = AllDeadLetters(needs_database=True, is_bounded=is_bounded)
     wanted: defaultdict[str, set[UUID]] = defaultdict(set)
     for consumer in {call.consumer for call in calls}:
         for queue in _queues_of(consumer, stores.queues()):

@@ -9,9 +9,15 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.idempotency.calls import idempotency_key, resolve, unresolved_calls
-from django_outbox.management.arguments import add_message_ids, database_errors_in_words
-from django_outbox.management.output import OutboxCommand
-from django_outbox.models import ExternalCallQuerySet
+from django_outbox.management.arguments import (
+    add_message_ids,
+    database_errors_in_words,
+    outbox_errors_in_words,
+)
+from django_outbox.management.output import OutboxCommand, lines
+from django_outbox.models import ExternalCall, ExternalCallQuerySet
+from django_outbox.operations.dead_letters import shortfall
+from django_outbox.operations.dead_letters_of_calls import requeue_for
 from django_outbox.times import shown
 
 #: The maximum number of requests that are listed for each database, oldest first.
@@ -55,6 +61,12 @@ class Command(OutboxCommand):
             " Default: null.",
         )
         parser.add_argument(
+            "--requeue",
+            action="store_true",
+            help="With --took-effect or --no-effect: also requeue the dead letters of the requests'"
+            " messages, so that their consumers can continue.",
+        )
+        parser.add_argument(
             "--reason",
             default="",
             help="A note that is stored with the requests. Do not include personal data.",
@@ -73,10 +85,13 @@ class Command(OutboxCommand):
         if options["outcome"] is not None and not took_effect:
             raise CommandError("--outcome can only be used with --took-effect.")
         if not took_effect and not options["no_effect"]:
+            if options["requeue"]:
+                raise CommandError("--requeue can only be used with --took-effect or --no-effect.")
             self._list(found)
             return
         if not options["message_ids"] and not options["consumer"]:
             raise CommandError("No requests are selected. Select them with --id or --consumer.")
+        chosen = [call for calls in found if options["requeue"] for call in calls.defer("outcome")]
         number = sum(
             resolve(
                 calls,
@@ -88,9 +103,21 @@ class Command(OutboxCommand):
         )
         if not number:
             raise CommandError("No external request with an unknown outcome matches these filters.")
+        if options["requeue"]:
+            self.stdout.write(f"Resolved: {number:,}.")
+            self._requeue(chosen, options["reason"])
+            return
         self.stdout.write(
-            f"Resolved: {number:,}. Replay the messages so that their consumers can continue."
+            f"Resolved: {number:,}. Replay the messages so that their consumers can continue, or"
+            " requeue their dead letters with outbox_dead_letters."
         )
+
+    def _requeue(self, calls: list[ExternalCall], reason: str) -> None:
+        with outbox_errors_in_words():
+            visits = requeue_for(calls, reason, is_bounded=False)
+        self.stdout.write(f"Dead letters requeued: {sum(v.requeued for v in visits.values()):,}.")
+        if problems := [text for each in visits.items() if (text := shortfall(*each))]:
+            raise CommandError(lines(problems))
 
     def _list(self, found: list[ExternalCallQuerySet]) -> None:
         calls = [call for each in found for call in each.order_by("updated_at")[:_LISTED]]
