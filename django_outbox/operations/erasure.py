@@ -7,13 +7,14 @@ their messages, and replaces the fields that are encrypted with a topic's key.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any
 from uuid import UUID
 
 from django.apps import apps
+from django.conf import settings
 from django.db.models import Q, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains, IContains
@@ -84,7 +85,9 @@ def install() -> None:
         erasure.register_unreached("webhook responses", explanation)
     if topic_subjects:
         register_source(LeftoverSource())
-    if not settings_problems():
+    # Parsing caches the settings, which a project without the event may still want to replace.
+    given = getattr(settings, "OUTBOX", None)
+    if isinstance(given, Mapping) and "ERASURE_TOPIC" in given and not settings_problems():
         declare_erasure_event()
     erasure.subject_erased.connect(send_erasure_event, dispatch_uid=__name__)
 
