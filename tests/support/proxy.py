@@ -32,7 +32,9 @@ class TcpProxy:
         self._selector = selectors.DefaultSelector()
         self._lock = threading.RLock()
         self._ends: set[_End] = set()
+        self._abandoned: list[socket.socket] = []
         self._is_stalled = False
+        self._is_rejecting = False
         self._cut_after: int | None = None
         self._pause = 0.0
         self.forwarded = 0
@@ -69,6 +71,26 @@ class TcpProxy:
         """Reset every connection once clients have sent this many more bytes through."""
         with self._lock:
             self._cut_after = self.forwarded + count
+
+    def abandon(self) -> None:
+        """Reset the server's side of every connection without telling the client. New connections work."""
+        with self._lock:
+            for end in [each for each in self._ends if each.is_client]:
+                self._abandoned.append(end.sock.dup())
+                self._drop(end)
+
+    def reset_abandoned(self) -> None:
+        """Reset the clients that ``abandon`` left waiting, as a TCP keepalive eventually would."""
+        with self._lock:
+            while self._abandoned:
+                self._abandoned.pop().close()
+
+    def reject(self, is_rejecting: bool = True) -> None:
+        """Reset every connection, including new ones. Unlike ``refuse``, this keeps the port reserved."""
+        with self._lock:
+            self._is_rejecting = is_rejecting
+            if is_rejecting:
+                self.cut()
 
     def stall(self) -> None:
         """Keep connections open and take new ones, but forward nothing more."""
@@ -114,6 +136,7 @@ class TcpProxy:
         """End everything."""
         with self._lock:
             self.refuse()
+            self.reset_abandoned()
             self._is_running = False
             self._wake()
         self._thread.join(10)
@@ -136,6 +159,8 @@ class TcpProxy:
         assert self._listener is not None
         client, _ = self._listener.accept()
         try:
+            if self._is_rejecting:
+                raise ConnectionRefusedError
             broker = socket.create_connection(self._target, timeout=5)
         except OSError:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)

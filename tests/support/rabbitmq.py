@@ -24,7 +24,6 @@ from uuid import UUID, uuid4
 import pika
 import pytest
 
-from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 from tests.support import services
 from tests.support.certificates import Authority
 from tests.support.ports import free_port, listens
@@ -160,8 +159,11 @@ def rabbitmq(rabbitmq_vhost: Broker) -> Iterator[Broker]:
 
 
 @pytest.fixture
-def rabbitmq_publisher(rabbitmq: Broker) -> Iterator[Callable[..., RabbitMQPublisher]]:
+def rabbitmq_publisher(rabbitmq: Broker) -> Iterator[Callable[..., Any]]:
     """Makes publishers to an exchange of the session's virtual host, with more options as wanted."""
+    # The fault runner imports this module without setting up Django.
+    from django_outbox.publishers.rabbitmq import RabbitMQPublisher
+
     made: list[RabbitMQPublisher] = []
 
     def of(exchange: str, **options: Any) -> RabbitMQPublisher:
@@ -261,6 +263,12 @@ class Node:
             "RABBITMQ_PID_FILE": str(base / "pid"),
         }
 
+    @staticmethod
+    def require() -> None:
+        """Skip the running test if RabbitMQ is not installed, or fail it if ``CI`` is set."""
+        if not (_LIB / "rabbitmq-server").exists():
+            services.do_without("there is no rabbitmq-server to start a node of our own")
+
     def start(self) -> None:
         """Start the whole node. Its ports are the last that it opens."""
         self._process = subprocess.Popen(
@@ -343,8 +351,7 @@ class Node:
 @pytest.fixture(scope="session")
 def rabbitmq_node() -> Iterator[Node]:
     """A node of the session's own, started once and removed afterwards."""
-    if not (_LIB / "rabbitmq-server").exists():
-        services.do_without("there is no rabbitmq-server to start a node of our own")
+    Node.require()
     base = Path(tempfile.mkdtemp(prefix="outbox_rabbitmq_"))
     node = Node(base)
     try:

@@ -4,7 +4,8 @@ from contextlib import closing
 import pytest
 
 from django_outbox.webhooks import create_endpoint
-from tests.support.webhooks import LOOPBACK, OUTBOX, Receiver, event_types
+from tests.support.webhook_receiver import Receiver
+from tests.support.webhooks import LOOPBACK, OUTBOX, event_types
 
 
 @pytest.fixture(autouse=True)

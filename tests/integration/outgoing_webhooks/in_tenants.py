@@ -12,7 +12,8 @@ from django_outbox.encryption.tenancy import configured
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.prune import prune
 from django_outbox.webhooks.models import Attempt
-from tests.support.webhooks import Receiver, event_types
+from tests.support.webhook_receiver import Receiver
+from tests.support.webhooks import event_types
 
 NAMES = ("acme", "beta")
 

@@ -16,7 +16,8 @@ from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Attempt, Endpoint
 from tests.conftest import EVERY_DATABASE
 from tests.support.threads import wait_until
-from tests.support.webhooks import Receiver, place, send, senders
+from tests.support.webhook_receiver import Receiver
+from tests.support.webhooks import place, send, senders
 
 
 def retry_now():

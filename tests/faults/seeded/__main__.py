@@ -1,0 +1,110 @@
+"""Run seeded schedules of faults, and print one line of JSON for each. See README.md."""
+
+import argparse
+import json
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, closing
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from tests.faults.seeded.deployment import Deployment
+from tests.faults.seeded.endpoints import Endpoints
+from tests.faults.seeded.faults import Injector, plan
+from tests.faults.seeded.options import choose
+from tests.faults.seeded.oracle import Oracle
+from tests.faults.seeded.queues import Queues
+from tests.support.database_servers import MariaDBServer, PostgreSQLServer
+from tests.support.rabbitmq import Node
+
+_SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="python -m tests.faults.seeded", description=__doc__)
+    add = parser.add_argument
+    add("--database", choices=_SERVERS, default="postgresql")
+    add("--transport", choices=["database", "rabbitmq"], default="database")
+    add("--seed", type=int, default=1, help="The seed of the first schedule.")
+    add("--schedules", type=int, default=1, help="How many consecutive seeds to run.")
+    add("--seconds", type=float, default=12, help="For how long new faults begin.")
+    add("--only", nargs="+", default=[], metavar="KIND", help="Kinds of faults, or their prefixes.")
+    add("--most", type=int, help="The maximum number of faults in a schedule.")
+    add("--lasts", type=float, help="The duration of every fault, in seconds.")
+    add("--options", type=json.loads, default={}, help="JSON that overrides the seed's options.")
+    add("--patience", type=float, default=120, help="The seconds in which the shop must catch up.")
+    add("--keep", type=Path, metavar="FOLDER", help="Where to keep the logs of each schedule.")
+    return parser.parse_args()
+
+
+def run_schedule(options, arguments, folder, database, node):
+    """Run one schedule from empty tables, and return its result."""
+    faults = plan(options, arguments.seconds, arguments.only)[: arguments.most]
+    faults = [replace(each, lasts=arguments.lasts or each.lasts) for each in faults]
+    queues, began = node and Queues(node.broker), time.monotonic()
+    with closing(Endpoints()) as endpoints:
+        deployment = Deployment(options, folder, database, node, endpoints)
+        oracle = Oracle(deployment, queues)
+        if queues:
+            queues.delete()
+        deployment.prepare()
+        if queues:
+            queues.declare_tap()
+        with closing(deployment):
+            deployment.start()
+            Injector(deployment).run(faults, arguments.seconds)
+            deployment.close("producer")
+            faults_ended = time.monotonic()
+            oracle.wait(arguments.patience)
+            catching_up = time.monotonic() - faults_ended
+    oracle.check(len(faults))
+    if deployment.violations:
+        (folder / "database.sql").write_bytes(database.dump())
+    return {
+        "seed": options.seed,
+        "violations": {
+            code: {"count": len(examples), "examples": examples[:3]}
+            for code, examples in deployment.violations.items()
+        },
+        **oracle.statistics(),
+        "caught_up_in": round(catching_up, 1),
+        "seconds": round(time.monotonic() - began, 1),
+        "options": asdict(options),
+        "faults": [f"{each.at} {each.kind}" for each in faults],
+    }
+
+
+def main():
+    arguments = parse_arguments()
+    seeds = range(arguments.seed, arguments.seed + arguments.schedules)
+    schedules = [choose(seed, arguments.transport, arguments.options) for seed in seeds]
+    signal.signal(signal.SIGTERM, _exit_cleanly)
+    has_failed, node = False, None
+    with ExitStack() as cleanup:
+        base = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="outbox_faults_")))
+        database = cleanup.enter_context(_SERVERS[arguments.database]())
+        if any(options.broker for options in schedules):
+            node = Node(base)
+            cleanup.callback(node.kill)
+            node.start()
+        for options in schedules:
+            folder = (arguments.keep or base) / f"seed-{options.seed}"
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(parents=True)
+            used_node = node if options.broker else None
+            result = run_schedule(options, arguments, folder.resolve(), database, used_node)
+            print(json.dumps(result), flush=True)
+            has_failed |= bool(result["violations"])
+    return int(has_failed)
+
+
+def _exit_cleanly(*_):
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # timeout(1) sends the signal twice.
+    sys.exit("Stopped by SIGTERM.")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,120 @@
+"""All processes of one schedule. Each reaches the servers through proxies of its own."""
+
+import base64
+import json
+import os
+import signal
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
+from datetime import UTC, datetime
+from functools import partial
+
+from tests.faults.seeded.processes import Process, Service
+from tests.support.proxy import TcpProxy
+from tests.support.threads import wait_until
+
+_SHOP = "tests.faults.seeded.shop"
+_KEYRING = f"a:primary:{base64.b64encode(os.urandom(32)).decode()}"
+
+
+class Deployment:
+    """Starts and stops the shop. ``node`` is the RabbitMQ node, or None if the options need none."""
+
+    def __init__(self, options, folder, database, node, endpoints):
+        self.options, self.folder = options, folder
+        self.database, self.node, self.endpoints = database, node, endpoints
+        self.services = []
+        self.violations = defaultdict(list)
+
+    def report(self, code, example):
+        """Record one violation of the rule that ``code`` names."""
+        self.violations[code].append(str(example))
+
+    def note(self, text):
+        """Write a line to ``faults.log``, with a timestamp like those in the processes' logs."""
+        with (self.folder / "faults.log").open("a") as log:
+            log.write(f"{datetime.now(UTC):%F %T,%f} {text}\n")
+
+    def prepare(self):
+        """Create or empty the tables, and create the shop's rows and queues."""
+        self.database.empty_tables()
+        self._run_script("prepare")
+
+    def task_results(self):
+        """Return, for each task that has a result, its status and whether it has a ``finished_at``."""
+        self._run_script("results", str(self.folder / "results.json"))
+        return json.loads((self.folder / "results.json").read_text())
+
+    def manage(self, *arguments, allowed):
+        """Run a management command without proxies, and report an exit code that is not allowed."""
+        if (code := self._run("django", *arguments)) not in allowed:
+            self.report("unexpected_exit", f"{arguments[0]} with code {code}")
+
+    def start(self):
+        """Start all services, and return when the first handler has been called."""
+        options = self.options
+        consume = ["django", "outbox_consume", f"--concurrency={options.concurrency}"]
+        if not options.on_database:
+            consume += ["--queue=ledger", "--queue=notes", "--prefetch=20"]
+        if options.max_messages:
+            consume.append(f"--max-messages={options.max_messages}")
+        recycling = [0] if options.max_messages else []
+        for _ in range(2):
+            if options.combined:
+                self._add(["consumer", "relay", "sender"], [*consume, "--relay"], recycling)
+                continue
+            self._add(["consumer"], consume, recycling)
+            self._add(["relay"], ["django", "outbox_relay"])
+            if options.webhooks:
+                self._add(["sender"], ["django", "outbox_webhooks"])
+        if options.celery:
+            worker = "worker -c 2 -l INFO --without-gossip --without-mingle".split()  # noqa: SIM905 - a command line
+            self._add(["celery"], ["celery", "-A", f"{_SHOP}.celery", *worker])
+        self._add(["producer"], [f"{_SHOP}.produce"], [-signal.SIGTERM])
+        calls = self.folder / "calls"
+        wait_until(lambda: calls.exists() or self.violations, "a handler runs", 0.1, patience=120)
+        if self.violations:
+            logs = "".join(each.read_text()[-2000:] for each in self.folder.glob("*.log"))
+            raise RuntimeError(f"The shop did not start: {dict(self.violations)}\n{logs}")
+
+    def with_role(self, role):
+        return [each for each in self.services if role in each.roles]
+
+    def close(self, role=None):
+        """Stop the services with this role, or all of them."""
+        closing = self.with_role(role) if role else self.services
+        self.services = [each for each in self.services if each not in closing]
+        with ThreadPoolExecutor(len(closing) or 1) as threads:
+            list(threads.map(Service.close, closing))
+
+    def _add(self, roles, arguments, usual_codes=()):
+        name = f"{roles[0]}-{len(self.with_role(roles[0]))}"
+        proxies = {server: TcpProxy("127.0.0.1", port) for server, port in self._ports().items()}
+        environment = self._environment({server: each.port for server, each in proxies.items()})
+        start = partial(Process, arguments, environment, self.folder / f"{name}.log")
+        self.services.append(Service(name, roles, start, proxies, self.report, usual_codes))
+
+    def _run_script(self, name, *arguments):
+        if self._run(f"{_SHOP}.{name}", *arguments):
+            raise RuntimeError((self.folder / "commands.log").read_text())
+
+    def _run(self, *arguments):
+        environment = self._environment(self._ports())
+        return Process(arguments, environment, self.folder / "commands.log").wait()
+
+    def _ports(self):
+        return {"database": self.database.port} | ({"broker": self.node.port} if self.node else {})
+
+    def _environment(self, ports):
+        broker = f"amqp://guest:guest@127.0.0.1:{ports['broker']}/%2F" if self.node else ""
+        return {
+            "DJANGO_SETTINGS_MODULE": f"{_SHOP}.settings",
+            "C_FORCE_ROOT": "1",
+            "SHOP_OPTIONS": json.dumps(asdict(self.options)),
+            "SHOP_CALLS": str(self.folder / "calls"),
+            "SHOP_DATABASE": self.database.url(ports["database"]),
+            "SHOP_KEYRING": _KEYRING,
+            "SHOP_BROKER": broker,
+            "SHOP_ENDPOINTS": json.dumps(self.endpoints.arguments()),
+        }

@@ -1,0 +1,164 @@
+"""Make a plan of faults from a seed, and carry it out."""
+
+import random
+import threading
+import time
+from collections import defaultdict
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
+
+#: How each fault of a connection begins and ends, given its ``TcpProxy``.
+_NETWORK = {
+    "cut": (lambda proxy: proxy.cut(), lambda proxy: None),
+    "reject": (lambda proxy: proxy.reject(), lambda proxy: proxy.reject(False)),
+    "stall": (lambda proxy: proxy.stall(), lambda proxy: proxy.flow()),
+    "abandon": (lambda proxy: proxy.abandon(), lambda proxy: proxy.reset_abandoned()),
+    "slow": (lambda proxy: proxy.slow_down(0.05), lambda proxy: proxy.slow_down(0)),
+}
+_ROLES = ("relay", "consumer", "sender", "celery")
+#: The relative frequency of each kind of fault.
+WEIGHTS = {
+    **{f"{role}.{what}": 4 for role in _ROLES for what in ("kill", "pause", "stop")},
+    **{f"{role}.database.{what}": 1.5 for role in _ROLES for what in _NETWORK},
+    **{f"{role}.broker.{what}": 1 for role in _ROLES if role != "sender" for what in _NETWORK},
+    "celery.child": 4,
+    "producer.kill": 1,
+    "broker.unreachable": 2,
+    "broker.crash": 0.5,
+    "broker.restart": 0.3,
+    "broker.alarm": 1,
+    "database.crash": 3,
+    "database.disconnect": 3,
+    "receiver.error": 2,
+    "receiver.overload": 1,
+    "receiver.disconnect": 1,
+    "receiver.hang": 1,
+    "operator.prune": 4,
+    "operator.requeue": 2,
+    "operator.dead_letters": 2,
+    "operator.replay": 3,
+}
+_COMMANDS = {
+    "prune": "outbox_prune",
+    "requeue": "outbox_requeue --all --status dead --status pending",
+    "dead_letters": "outbox_dead_letters --requeue --queue ledger",
+    "replay": "outbox_replay --topic order.# --since 4s",
+}
+
+
+@dataclass(frozen=True)
+class Fault:
+    at: float
+    """The seconds from the start of the schedule."""
+    kind: str
+    lasts: float
+    target: int
+    """Selects one of the processes with the role, or one of the endpoints."""
+
+
+def plan(options, seconds, only=()):
+    """Return the faults of a schedule. ``only`` limits them to some kinds, or to prefixes of kinds."""
+    dice = random.Random(f"faults {options.seed}")
+    prefixes = tuple(f"{each}." for each in only) or ""
+    kinds = [each for each in WEIGHTS if f"{each}.".startswith(prefixes) and _fits(each, options)]
+    now, faults = 0.5, []
+    while kinds and now < seconds:
+        [kind] = dice.choices(kinds, [WEIGHTS[each] for each in kinds])
+        outlasts_lease = kind.endswith(("pause", "stall", "abandon")) and dice.random() < 0.6
+        lasts = options.lease + dice.uniform(1, 3) if outlasts_lease else dice.uniform(0.5, 3)
+        faults.append(Fault(round(now, 2), kind, round(lasts, 2), dice.randrange(12)))
+        now += dice.uniform(0.1, 1.6)
+    return faults
+
+
+def _fits(kind, options):
+    """Return whether the deployment has the parts that the fault needs."""
+    present = {
+        "celery": options.celery,
+        "sender": options.webhooks,
+        "receiver": options.webhooks,
+        "broker": options.broker,
+        "dead_letters": options.on_database,
+    }
+    if kind.startswith("consumer.broker") and options.on_database:
+        return False
+    return all(present.get(part, True) for part in kind.split("."))
+
+
+class Injector:
+    """Runs each fault in its own thread, so that faults overlap. A server has one fault at a time."""
+
+    def __init__(self, deployment):
+        self._deployment = deployment
+        self._locks = defaultdict(nullcontext, broker=threading.Lock(), database=threading.Lock())
+        self._errors = []
+
+    def run(self, faults, seconds):
+        """Carry out the plan, and return when ``seconds`` have passed and every fault has ended."""
+        start = time.monotonic()
+        with ExitStack() as threads:
+            for fault in faults:
+                time.sleep(max(0, start + fault.at - time.monotonic()))
+                thread = threading.Thread(target=self._run, args=[fault])
+                thread.start()
+                threads.callback(thread.join)
+            time.sleep(max(0, start + seconds - time.monotonic()))
+        if self._errors:
+            raise ExceptionGroup("The runner could not inject a fault.", self._errors)
+
+    def _run(self, fault):
+        subject, _, what = fault.kind.partition(".")
+        try:
+            with self._locks[subject]:
+                self._deployment.note(f"begin {fault}")
+                getattr(self, f"_{subject}", self._process)(what, fault)
+                self._deployment.note(f"end {fault}")
+        except Exception as error:
+            self._errors.append(error)
+
+    def _process(self, what, fault):
+        services = self._deployment.with_role(fault.kind.partition(".")[0])
+        service = services[fault.target % len(services)]
+        match what.split("."):
+            case ["kill"]:
+                service.process.kill()
+            case ["child"]:
+                service.process.kill_child()
+            case ["stop"]:
+                service.stop()
+            case ["pause"]:
+                service.process.pause(fault.lasts)
+            case [server, network]:
+                begin, end = _NETWORK[network]
+                begin(service.proxies[server])
+                time.sleep(fault.lasts)
+                end(service.proxies[server])
+
+    def _database(self, what, fault):
+        server = self._deployment.database
+        {"crash": server.crash, "disconnect": server.disconnect_clients}[what]()
+
+    def _broker(self, what, fault):
+        node = self._deployment.node
+        match what:
+            case "unreachable":
+                with ExitStack() as outage:
+                    for service in self._deployment.services:
+                        service.proxies["broker"].reject()
+                        outage.callback(service.proxies["broker"].reject, False)
+                    time.sleep(fault.lasts)
+            case "crash":
+                node.kill()
+                node.start()
+            case "restart":
+                node.restart()
+            case "alarm":
+                with node.memory_alarm():
+                    time.sleep(fault.lasts)
+
+    def _receiver(self, what, fault):
+        self._deployment.endpoints.fail(fault.target, what, fault.lasts)
+
+    def _operator(self, what, fault):
+        # A command exits with 1 while the database is down, and with 3 if a relay holds its rows.
+        self._deployment.manage(*_COMMANDS[what].split(), allowed=(0, 1, 3))

@@ -1,0 +1,77 @@
+"""How the shop is configured and deployed in one schedule."""
+
+import random
+from dataclasses import dataclass, replace
+
+import django
+
+#: The attempts after which relays and consumers mark a message as dead.
+MAX_ATTEMPTS = 6
+#: The value of the one personal field. It must appear only in handlers and at endpoints with a grant.
+MARKER = "Marker-402719553861"
+
+
+@dataclass(frozen=True)
+class Options:
+    seed: int
+    transport: str
+    """Where the consumers get their messages: ``database`` or ``rabbitmq``."""
+    combined: bool
+    """Whether ``outbox_consume --relay`` replaces the separate relays and webhook senders."""
+    concurrency: int
+    max_messages: int | None
+    batch: int | None
+    """The batch size of the consumer ``ledger``."""
+    drop_stale: bool
+    """Whether the consumer ``latest`` exists."""
+    tasks: bool
+    webhooks: bool
+    broker: bool
+    """Whether order events are sent to RabbitMQ, whatever the transport is."""
+    partitions: int
+    """The partitions of the queue ``ledger``. Without them, RabbitMQ does not keep the order."""
+    celery: bool
+    wakeup: str
+    repeatable_read: bool
+    """Whether MariaDB uses its own default isolation level instead of Django's."""
+    retention: int
+    """The seconds for which published messages are kept."""
+    large_payloads: bool
+    handler_seconds: float
+    mutations: tuple[str, ...] = ()
+    """The deliberate bugs from ``shop/mutations.py``."""
+
+    @property
+    def lease(self):
+        """Return the seconds for which work is leased. A broker's timeouts must fit into half of that."""
+        return 8 if self.broker else 4
+
+    @property
+    def on_database(self):
+        return self.transport == "database"
+
+
+def choose(seed, transport, overrides):
+    """Return the options for this seed, with those in ``overrides`` replaced."""
+    dice = random.Random(f"options {seed}")
+    on_database = transport == "database"
+    chosen = Options(
+        seed=seed,
+        transport=transport,
+        combined=dice.random() < 0.35,
+        concurrency=dice.choice([1, 3]),
+        max_messages=dice.choice([None, None, None, 100]),
+        batch=dice.choice([None, 20]),
+        drop_stale=dice.random() < 0.4,
+        tasks=dice.random() < 0.6 and django.VERSION >= (6, 0),
+        webhooks=dice.random() < 0.6,
+        broker=dice.random() < 0.3 or not on_database,
+        partitions=dice.choice([0, 3]) * (not on_database),
+        celery=dice.random() < 0.4 and not on_database,
+        wakeup=dice.choice(["poll", "auto"]),
+        repeatable_read=dice.random() < 0.3,
+        retention=dice.choice([0, 4, 600]),
+        large_payloads=dice.random() < 0.3,
+        handler_seconds=dice.choice([0.001, 0.02, 0.04]),
+    )
+    return replace(chosen, **overrides)

@@ -1,0 +1,141 @@
+"""Child processes that can be killed and paused, and services that restart them as systemd would."""
+
+import multiprocessing
+import os
+import runpy
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from multiprocessing.connection import wait
+from pathlib import Path
+
+#: The seconds in which a process must exit after SIGTERM.
+STOP_PATIENCE = 40
+#: For this many seconds after its start, a process may not have installed its signal handlers.
+_STARTUP = 15
+
+# A schedule starts dozens of processes. Importing these libraries only once saves most of that time.
+# Neither the package nor the shop is preloaded, so the processes share none of their state.
+_context = multiprocessing.get_context("forkserver")
+_context.set_forkserver_preload(
+    [
+        __name__,
+        "aiohttp",
+        "cryptography.hazmat.primitives.ciphers.aead",
+        "django.contrib.admin",
+        "django.core.management.commands.migrate",
+        "django.db.models",
+        "django.test",
+        "environ",
+        "jsonschema",
+        "pika",
+        "psycopg",
+        "pymysql",
+    ]
+)
+#: ``multiprocessing`` loses an exit code if two threads ask for it, and every ``start()`` asks.
+_bookkeeping = threading.Lock()
+
+
+def _run_module(arguments, environment, log):
+    os.setsid()
+    os.environ.update(environment)
+    with log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    sys.argv = list(arguments)
+    runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+
+
+class Process:
+    """One run of ``python -m ARGUMENTS``, in its own process group."""
+
+    def __init__(self, arguments, environment, log):
+        self.expected_codes = set()
+        """The exit codes that the signals sent so far can explain."""
+        self._began, self._ended = time.monotonic(), threading.Event()
+        self._child = _context.Process(target=_run_module, args=(arguments, environment, log))
+        with _bookkeeping:
+            self._child.start()
+
+    def wait(self):
+        """Wait for the end of the process, kill the children that it has left, and return its exit code."""
+        wait([self._child.sentinel])
+        with _bookkeeping:
+            self._child.join()
+        self._send(signal.SIGKILL, to=os.killpg)
+        self._ended.set()
+        return self._child.exitcode
+
+    def kill(self):
+        self.expected_codes.add(-signal.SIGKILL)
+        self._send(signal.SIGKILL)
+
+    def kill_child(self):
+        """Kill one process of a Celery worker's pool."""
+        self.expected_codes.add(1)  # Celery gives up if that happens while its pool starts.
+        pid = self._child.pid
+        with suppress(OSError):
+            if children := Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+                os.kill(int(children[-1]), signal.SIGKILL)
+
+    def pause(self, seconds):
+        """Freeze the process and its children, like a virtual machine that is suspended."""
+        self._send(signal.SIGSTOP, to=os.killpg)
+        time.sleep(seconds)
+        self._send(signal.SIGCONT, to=os.killpg)
+
+    def terminate(self):
+        """Send SIGTERM, and return whether the process has ended in time. Otherwise, kill it."""
+        if 0 in self.expected_codes:  # A second signal ends a process at once.
+            self.expected_codes |= {130, -signal.SIGTERM}
+        if time.monotonic() < self._began + _STARTUP:
+            self.expected_codes.add(-signal.SIGTERM)
+        self.expected_codes.add(0)
+        self._send(signal.SIGTERM)
+        has_ended = self._ended.wait(STOP_PATIENCE)
+        if not has_ended:
+            self.kill()
+        return has_ended
+
+    def _send(self, number, to=os.kill):
+        if not self._ended.is_set():
+            with suppress(ProcessLookupError):
+                to(self._child.pid, number)
+
+
+class Service:
+    """Keeps one process running, and reports exits that no fault explains."""
+
+    def __init__(self, name, roles, start, proxies, report, usual_codes=()):
+        self.name, self.roles, self.proxies = name, roles, proxies
+        self._start, self._report, self._usual_codes = start, report, usual_codes
+        self._is_closing, self._lock = False, threading.Lock()
+        self.process = start()
+        self._thread = threading.Thread(target=self._supervise)
+        self._thread.start()
+
+    def stop(self):
+        """Stop the process gracefully. Another one takes its place."""
+        if not self.process.terminate():
+            self._report("did_not_stop", self.name)
+
+    def close(self):
+        with self._lock:
+            self._is_closing = True
+        self.stop()
+        self._thread.join()
+        for proxy in self.proxies.values():
+            proxy.close()
+
+    def _supervise(self):
+        while True:
+            code = self.process.wait()
+            if code not in {*self.process.expected_codes, *self._usual_codes}:
+                self._report("unexpected_exit", f"{self.name} with code {code}")
+            with self._lock:
+                if self._is_closing:
+                    return
+                self.process = self._start()

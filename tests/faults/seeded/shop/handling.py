@@ -1,0 +1,42 @@
+"""What all handlers do: fail as the event's ``fate`` says, or write an effect and enqueue a follow-up."""
+
+import os
+import random
+import time
+from datetime import timedelta
+from pathlib import Path
+
+from django.conf import settings
+
+from django_outbox import enqueue
+from django_outbox.exceptions import PostponeMessage, RejectMessage
+from tests.faults.seeded.options import MARKER
+from tests.faults.seeded.shop.models import Change, Effect
+
+
+def handle(consumer, message):
+    work(
+        consumer, message.id, message.attempt, message.payload["fate"], message.payload["customer"]
+    )
+
+
+def work(consumer, message_id, attempt, fate, customer):
+    with Path(os.environ["SHOP_CALLS"]).open(
+        "a"
+    ) as calls:  # Unlike a row, this survives a rollback.
+        calls.write(f"{consumer} {message_id} {attempt} {os.getpid()} {time.time():.3f}\n")
+    if customer != MARKER:
+        raise RejectMessage("The customer was not decrypted.")
+    # The effect comes first, so that a failure has something to roll back.
+    Effect.objects.create(consumer=consumer, message_id=message_id)
+    if fate == "rejected":
+        raise RejectMessage("The event asks for it.")
+    if fate == "failing" or (fate == "flaky" and attempt < 3):
+        raise ValueError(f"{customer} cannot be served.")
+    if fate == "postponed" and random.random() < 0.5:
+        raise PostponeMessage(timedelta(seconds=0.2), "The event asks for it.")
+    # This gives a fault the chance to hit an open transaction.
+    time.sleep(0.7 if random.random() < 0.01 else settings.SHOP.handler_seconds)
+    if consumer not in ("notes", "audit") and random.random() < 0.3:
+        note = enqueue("note.made", {"fate": "good", "customer": customer})
+        Change.objects.create(message_id=note.message_id, topic="note.made", fate="good")

@@ -1,0 +1,40 @@
+"""Deliberate bugs in the package, which show that the oracle notices violations.
+
+Each function patches the package in every process of a schedule that names it in ``mutations``.
+"""
+
+import itertools
+
+from django_outbox.databases import database_for
+from django_outbox.deliveries import fan_out
+from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.webhooks.outgoing import publisher
+
+
+def settle_before_handler():
+    """Mark a delivery as done before its handler runs, so that a crash or a retry loses the effect."""
+    start = DatabaseSource.start
+
+    def start_and_finish(self, items):
+        start(self, items)
+        for item in items:
+            self._store.finish([item.handle.delivery])
+
+    DatabaseSource.start = start_and_finish
+    DatabaseSource.ack_in_transaction = lambda self, items, using: True
+
+
+def no_inbox():
+    """Treat every message as new, so that a replay repeats its effect."""
+    type(database_for("default")).insert_new = lambda self, consumer, rows: True
+
+
+def no_order():
+    """Give each delivery its own ordering key, so that later events overtake one that is retried."""
+    keys = itertools.count()
+    fan_out.ordering_key = lambda *aggregate: next(keys)
+
+
+def wrong_owner():
+    """Send every webhook to the endpoints of the account 0."""
+    publisher.owner_of = lambda message, tenant: "0"
