@@ -86,7 +86,8 @@ class Consumer:
     """Whether the payload's encrypted fields are decrypted before the handler is called."""
     on_dead_letter: Callable[[Message, str], object] | None = field(default=None, repr=False)
     """A function that is called with the message and the reason before the message is dead-lettered
-    on a broker. It may be called more than once for the same message.
+    by a worker. It may be called more than once for the same message. If it raises a database error
+    because the consumer's database is down, the worker waits and calls it again.
     """
     keeps_inbox: bool = False
     """Whether the handler skips duplicates and writes the inbox row itself, as that of Django tasks does.

@@ -382,7 +382,7 @@ def _require_key_provider(message: Message) -> None:
 def give_up(message: Message, reason: str) -> None:
     """Mark the task as failed when its message is dead-lettered, unless it has already finished."""
     __traceback_hide__ = True
-    with suppress(DatabaseError, UnknownTenant), in_tenant_of(message):
+    with suppress(UnknownTenant), in_tenant_of(message):
         run = _stored_run(message, UNKNOWN_WORKER)
         if run is None or run.status in (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED):
             return

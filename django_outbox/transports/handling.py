@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import product
 from time import monotonic, time
 from typing import Final, TypeAlias
 from uuid import UUID
+
+from django.db import Error as DatabaseError
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -269,6 +271,32 @@ class Handlers:
                 raise PostponeMessage(_AFTER_VETO, "another worker took over the message")
 
         return before_commit(consumer.name, ack)
+
+    def announce(self, received: Received, disposition: GiveUp) -> bool:
+        """Call the consumers' ``on_dead_letter``, and wait for their database if it is down.
+
+        Return False if the worker was stopped first. The item must then stay unsettled.
+        """
+        for consumer in received.consumers:
+            if hook := consumer.on_dead_letter:
+                call = partial(hook, received.message.identified(), disposition.reason)
+                if not self._call_through_outages(call, inbox_alias(consumer)):
+                    return False
+        return True
+
+    def _call_through_outages(self, call: Callable[[], object], alias: str) -> bool:
+        """Repeat the call while its database is down. Return False if the worker is stopped first."""
+        errors = 0
+        # One error can come from a broken connection. If it recurs on a new one, waiting will not help.
+        while errors < 2:
+            with suppress(DatabaseError):
+                call()
+                break
+            if database_answers(alias) or not self._source.waits_for_database(alias):
+                errors += 1
+            elif not self._wait_for_database(alias):
+                return False
+        return True
 
     def _warn_if_slow(self, consumer: Consumer, seconds: float) -> None:
         if seconds > self._timeout and consumer.name not in self._slow_consumers:

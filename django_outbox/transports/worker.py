@@ -333,10 +333,8 @@ class Worker:
             until = monotonic() + disposition.delay.total_seconds()
             self._retry_in_place(again, until, is_postponed=isinstance(disposition, Postpone))
             return
-        if isinstance(disposition, GiveUp):
-            for consumer in received.consumers:
-                if consumer.on_dead_letter:
-                    consumer.on_dead_letter(received.message.identified(), disposition.reason)
+        if isinstance(disposition, GiveUp) and not self._handlers.announce(received, disposition):
+            return
         self._settle(received.item, disposition, attempt)
 
     def _retry_in_place(self, again: Received, until: float, *, is_postponed: bool = False) -> None:

@@ -22,6 +22,7 @@ if django.VERSION < (6, 0):
         "test_isolation.py",
         "test_kafka.py",
         "test_keys.py",
+        "test_outages.py",
         "test_results.py",
         "test_tasks.py",
     ]
