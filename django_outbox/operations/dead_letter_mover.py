@@ -88,7 +88,7 @@ class DeadLetterMover:
             monitors = {
                 alias: stack.enter_context(closing(monitor))
                 for alias, broker in brokers.items()
-                if (monitor := broker.monitor()) is not None
+                if (monitor := broker.monitor(())) is not None
             }
             while not stop.is_set:
                 empty = {key for each in monitors.items() for key in self._empty(*each)}

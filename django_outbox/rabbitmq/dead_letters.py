@@ -450,8 +450,11 @@ def _taken(delivery: Delivery) -> TakenLetter:
         ("properties", delivery.properties.encoded()),
         ("body", delivery.body),
     )
-    stable = delivery.properties.copied(without=_DELIVERY_COUNTERS.__contains__, added={})
-    return TakenLetter(_letter(delivery), raw, stable + delivery.body, may_recur=True)
+    properties = delivery.properties
+    # A quorum queue also sorts the headers when it adds its counter.
+    headers = sorted(entry for name, entry in properties.entries if name not in _DELIVERY_COUNTERS)
+    identity = repr((sorted(properties.pieces.items()), headers, properties.rest)).encode()
+    return TakenLetter(_letter(delivery), raw, identity + delivery.body, may_recur=True)
 
 
 def _restored(raw: RawLetter, tag: int = 0) -> Delivery:

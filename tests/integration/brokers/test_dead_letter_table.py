@@ -31,6 +31,7 @@ from tests.integration.brokers.test_dead_letters import give_up
 from tests.integration.encryption.conftest import entry, rings
 from tests.support.plants import Plant
 from tests.support.publishing import make_message, make_messages
+from tests.support.stored_deliveries import consumer, deployed
 from tests.support.threads import wait_until
 
 __all__ = ["rings"]
@@ -239,7 +240,8 @@ def test_outbox_consume_moves_what_it_has_dead_lettered(plant):
         call_command("outbox_consume", "--queue", plant.queue, "--once", stdout=StringIO())
         return statuses()
 
-    wait_until(consume, "it is in the table")
+    with deployed(consumer("ledger")):
+        wait_until(consume, "it is in the table")
     assert rows.get().original_queue == plant.queue
 
 

@@ -2,10 +2,12 @@
 
 import io
 import json
+import os
 from datetime import timedelta
 from uuid import uuid4
 
 import django
+import pika
 import pytest
 from django.apps import apps
 from django.conf import settings
@@ -22,10 +24,21 @@ from django_outbox.encryption import rotation as keys
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.tenancy import detected
 from django_outbox.idempotency.http import idempotent_request
-from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, StoredResponse
+from django_outbox.models import (
+    Delivery,
+    ExternalCall,
+    OutboxMessage,
+    ProcessedMessage,
+    StoredDeadLetter,
+    StoredResponse,
+)
+from django_outbox.operations.dead_letter_mover import move_queue
+from django_outbox.operations.dead_letter_queues import dead_letter_queues
 from django_outbox.publishers import locmem
-from django_outbox.tenants import TENANT_HEADER, UnknownTenant
+from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
 from tests.support.messages import received
+from tests.support.plants import Plant
+from tests.support.rabbitmq import Broker
 
 NAMES = ("acme", "beta")
 Note = apps.get_model("shop", "Note")
@@ -286,3 +299,31 @@ def relay_without_hook():
     OutboxMessage.objects.using("acme").update(published_at=timezone.now() - timedelta(days=900))
     run("outbox_prune", "--database", "acme")
     assert not OutboxMessage.objects.using("acme").exists()
+
+
+def dead_letters():
+    """Each dead letter of a shared queue reaches its tenant's table, and a resolved call requeues it."""
+    plant = Plant(Broker(os.environ["BROKER_URL"]), TYPE="classic")
+    is_shared = "django_outbox" in getattr(settings, "SHARED_APPS", ())
+    outbox = {"TOPOLOGY": plant.settings, "CONSUMERS": {"DEAD_LETTERS_IN": "table"}}
+    ids = {name: uuid4() for name in ("gone", *NAMES)}
+    for name, message_id in ids.items():
+        headers = {TENANT_HEADER: name}
+        given = pika.BasicProperties(message_id=str(message_id), type="a.b", headers=headers)
+        plant.send_to_queue(b"{}", given, plant.dead_letter_queue)
+    plant.wait_for_dead(3)
+    with override_settings(OUTBOX=outbox):
+        visit = move_queue(dead_letter_queues()[plant.dead_letter_queue])
+        assert (visit.moved, visit.refused.total()) == ((3, 0) if is_shared else (2, 1))
+        for name in NAMES:
+            with tenant(name):
+                stored = set(StoredDeadLetter.objects.values_list("message_id", flat=True))
+                assert stored == (set(ids.values()) if is_shared else {ids[name]})
+        with tenant("beta"):
+            call_id = scoped_id(ids["beta"], "beta")
+            ExternalCall.objects.create(consumer="notes", message_id=call_id, state="unknown")
+            run("outbox_calls", "--consumer", "notes", "--no-effect", "--requeue")
+            assert StoredDeadLetter.objects.get(status="requeued").message_id == ids["beta"]
+    assert plant.broker.count(plant.queue) == 1
+    plant.remove()
+    plant.broker.disconnect()

@@ -130,3 +130,22 @@ def test_a_database_for_each_tenant(databases):
 def test_without_the_hook_the_inbox_follows_the_relay_into_its_database(databases):
     write_shop(databases, DATABASES + 'DATABASE_ROUTERS = ["tenancy.Router"]\n')
     databases.run(*MIGRATE[:2], "$ migrate --database acme", *scenarios("relay_without_hook"))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])
+def test_dead_letters_with_a_schema_for_each_tenant(schemas, rabbitmq, outbox_in):
+    settings = EXAMPLES["settings.py, with django-tenants"]
+    if outbox_in == "TENANT_APPS":
+        settings += "SHARED_APPS.remove('django_outbox'); TENANT_APPS.append('django_outbox')\n"
+    write_shop(schemas, settings)
+    schemas.env["BROKER_URL"] = rabbitmq.url
+    migrate = ("$ makemigrations customers shop", "$ migrate_schemas")
+    schemas.run(*migrate, *scenarios("create_schemas", "dead_letters"))
+
+
+@pytest.mark.thorough
+def test_dead_letters_with_a_database_for_each_tenant(databases, rabbitmq):
+    write_shop(databases, DATABASES + EXAMPLES["settings.py, with a database for each tenant"])
+    databases.env["BROKER_URL"] = rabbitmq.url
+    databases.run(*MIGRATE, "$ migrate --database acme", *scenarios("dead_letters"))
