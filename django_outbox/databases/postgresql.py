@@ -360,14 +360,15 @@ class PostgreSQL(Database):
         return cast("DatabaseWrapper", connections[self.alias])
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
-        """Return the time and the results, without letting PostgreSQL compile the statement.
+        """Return the time and the results, with planner settings that suit limited queries.
 
-        On a large table, the planner overestimates the cost of these limited queries. It would then spend
-        seconds on JIT compilation, for a statement that runs in milliseconds.
+        Most published messages have an attempt, so the planner greatly overestimates how many pending ones do.
+        The settings keep it from scanning the table, from giving up hashed subqueries, and from JIT compilation.
         """
         with self.rolled_back(), self.connection.cursor() as cursor:
             cursor.execute(
-                "SELECT set_config('jit', 'off', TRUE),"
+                "SELECT set_config('jit', 'off', TRUE), set_config('enable_seqscan', 'off', TRUE),"
+                " set_config('work_mem', '256MB', TRUE),"
                 " set_config('max_parallel_workers_per_gather', '0', TRUE)"
             )
             return super().scalars(queries)
