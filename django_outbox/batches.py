@@ -46,6 +46,13 @@ class Limits:
     It is used only if the database has ``supports_due_since``. It is excluded from comparisons
     because the claim's query is cached by the other fields.
     """
+    known_pauses: tuple[int, ...] | None = field(default=None, compare=False)
+    """The ids of the pauses of topics that the relay has applied. If there is another one, nothing is claimed.
+
+    None claims without regard to pauses.
+    """
+    only: tuple[int, ...] = field(default=(), compare=False)
+    """The ids of the only rows that may be claimed. If it is empty, any row may."""
 
     @property
     def order(self) -> tuple[str, ...]:

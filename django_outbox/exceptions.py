@@ -186,6 +186,17 @@ class UnknownConsumer(OutboxError):
         )
 
 
+class PauseRefused(OutboxError):
+    """A topic, consumer or queue cannot be paused, or an argument is invalid. Nothing was changed.
+
+    ``code`` is ``invalid``, ``unknown``, ``debezium``, ``shared_queue``, ``shared_topic``, ``celery`` or ``tenant``.
+    """
+
+    def __init__(self, code: str, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
+
+
 class RejectMessage(OutboxError):
     """Raise this in a handler to dead-letter the message, because retrying will not help.
 

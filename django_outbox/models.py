@@ -19,6 +19,7 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField, ExactJSONField, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
+from django_outbox.databases.parking import is_parked
 from django_outbox.keys import KeyOutcome
 from django_outbox.routing import Kind
 
@@ -40,6 +41,9 @@ __all__ = [
     "MessageKey",
     "OutboxMessage",
     "OutboxMessageQuerySet",
+    "Pause",
+    "PauseKind",
+    "PauseQuerySet",
     "ProcessedMessage",
     "RelayProcess",
     "RelayProcessQuerySet",
@@ -123,11 +127,19 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
     def scheduled(self) -> OutboxMessageQuerySet:
         """Return the pending messages that relays will publish, but are not yet due or attempted."""
-        return self.pending().relayed().filter(attempts=0, available_at__gt=DatabaseNow())
+        later = self.pending().relayed().filter(attempts=0, available_at__gt=DatabaseNow())
+        return later.exclude(is_parked())
+
+    def paused(self) -> OutboxMessageQuerySet:
+        """Return the messages that a relay has set aside because of a pause.
+
+        Until the pause ends, their ``available_at`` is 7,200 years later than their due time.
+        """
+        return self.pending().filter(is_parked())
 
     def retrying(self) -> OutboxMessageQuerySet:
         """Return the attempted messages that wait for a retry, whether or not it is due."""
-        return self.pending().relayed().not_leased().filter(attempts__gt=0)
+        return self.pending().relayed().not_leased().filter(attempts__gt=0).exclude(is_parked())
 
     def in_flight(self) -> OutboxMessageQuerySet:
         """Return the messages that a relay or another process holds under an active lease."""
@@ -144,7 +156,7 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
         A blocked message is also included in ``ready()``, ``scheduled()`` or ``retrying()``.
         """
-        return self.pending().filter(IsBlocked())
+        return self.pending().filter(IsBlocked()).exclude(is_parked())
 
     def not_leased(self) -> OutboxMessageQuerySet:
         """Return the messages that have no lease, or whose lease has expired."""
@@ -221,7 +233,8 @@ class OutboxMessage(models.Model):
     last_cause = models.CharField(
         _("cause"), max_length=CAUSE_LENGTH, blank=True, default="", db_default=""
     )
-    # A requeue backdates available_at to keep the order, so the waiting time is measured from here.
+    # A requeue and the end of a pause backdate available_at to keep the order, so the waiting time is measured
+    # from here.
     requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
 
     #: Set on the instance that ``enqueue`` returns if it was given a key. This is not a column.
@@ -910,6 +923,66 @@ class RelayProcess(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+# Pauses. See operations/pauses.py.
+
+
+class PauseKind(models.TextChoices):
+    """What a pause applies to."""
+
+    TOPIC = "topic", _("topic")
+    CONSUMER = "consumer", _("consumer")
+    QUEUE = "queue", _("queue")
+
+
+_PAUSE_IS_ACTIVE = Q(ends_at=None) | Q(ends_at__gt=DatabaseNow())
+
+
+class PauseQuerySet(models.QuerySet["Pause"]):
+    """Filters for pauses. Times are compared with the database's clock."""
+
+    def active(self) -> PauseQuerySet:
+        """Return the pauses that have not ended."""
+        return self.filter(_PAUSE_IS_ACTIVE)
+
+    def with_is_active(self) -> models.QuerySet[Any]:
+        """Annotate each pause with ``is_active``."""
+        active = models.When(_PAUSE_IS_ACTIVE, then=True)
+        return self.annotate(
+            is_active=models.Case(active, default=False, output_field=models.BooleanField())
+        )
+
+
+class Pause(models.Model):
+    """An operator's order to stop work on a topic, a consumer or a queue.
+
+    Use ``pause()`` and ``resume()`` instead of creating or deleting rows. A row that has ended is still needed until
+    the relays have made its messages due again.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    kind = models.CharField(_("kind"), max_length=20, choices=PauseKind)
+    name = ExactCharField(_("name"), max_length=255)
+    # The patterns of the topics that relays hold back, with spaces between them. A consumer has some only if it
+    # runs inside the relay.
+    topics = UnicodeTextField(_("topics"), blank=True, default="")
+    paused_by = UnicodeTextField(_("paused by"))
+    reason = UnicodeTextField(_("reason"))
+    paused_at = models.DateTimeField(_("paused at"), db_default=DatabaseNow())
+    ends_at = models.DateTimeField(_("ends at"), null=True, blank=True)
+
+    objects = PauseQuerySet.as_manager()
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("pause")
+        verbose_name_plural = _("pauses")
+        default_permissions = ("view",)
+        permissions = [("operate_pause", "Can pause and resume topics, consumers and queues")]
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
 
 
 # Running consumer processes. See consumers/heartbeat.py.

@@ -16,6 +16,7 @@ from django_outbox.admin.inbox import (
     StoredResponseAdmin,
 )
 from django_outbox.admin.messages import OutboxMessageAdmin
+from django_outbox.admin.pauses import PauseAdmin
 from django_outbox.models import (
     AggregateCursor,
     AuditEntry,
@@ -23,6 +24,7 @@ from django_outbox.models import (
     Destination,
     ExternalCall,
     OutboxMessage,
+    Pause,
     ProcessedMessage,
     RelayProcess,
     StoredResponse,
@@ -35,6 +37,7 @@ __all__ = [
     "DestinationAdmin",
     "ExternalCallAdmin",
     "OutboxMessageAdmin",
+    "PauseAdmin",
     "ProcessedMessageAdmin",
     "RelayProcessAdmin",
     "StoredResponseAdmin",
@@ -50,6 +53,7 @@ def register(site: AdminSite) -> None:
     :param site: The ``AdminSite`` instance.
     """
     site.register(OutboxMessage, OutboxMessageAdmin)
+    site.register(Pause, PauseAdmin)
     site.register(RelayProcess, RelayProcessAdmin)
     site.register(Destination, DestinationAdmin)
     site.register(ConsumerProcess, ConsumerProcessAdmin)

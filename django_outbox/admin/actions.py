@@ -118,6 +118,7 @@ ACTIONS = {
                     MessageState.SCHEDULED,
                     MessageState.RETRYING,
                     MessageState.BLOCKED,
+                    MessageState.PAUSED,
                 }
             ),
         ),

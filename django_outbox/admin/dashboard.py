@@ -150,7 +150,8 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
                 "link": query_string(Selection(state=state)),
             }
             for state in MessageState
-            if state is not MessageState.OTHER_KIND or stats.counts[state].number
+            if state not in (MessageState.OTHER_KIND, MessageState.PAUSED)
+            or stats.counts[state].number
         ],
         "minutes": len(minutes),
         "chart": bars(minutes),

@@ -226,6 +226,9 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
             yield TimelineEntry(
                 due, _("Blocked"), _("waits for an earlier message of its aggregate"), "bad"
             )
+        case MessageState.PAUSED:
+            detail = _("its topic is paused, or that of an earlier message of its aggregate")
+            yield TimelineEntry(None, _("Paused"), detail)
         case MessageState.OTHER_KIND:
             detail = _("this project's relays do not publish messages of the kind “%(kind)s”") % {
                 "kind": message.kind
@@ -456,7 +459,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         match state_of(message):
             case MessageState.PUBLISHED:
                 words, moment = _("published %(time)s ago"), message.published_at
-            case MessageState.DEAD | MessageState.DISCARDED:
+            case MessageState.DEAD | MessageState.DISCARDED | MessageState.PAUSED:
                 words, moment = _("enqueued %(time)s ago"), message.created_at
             case MessageState.IN_FLIGHT:
                 words, moment = _("leased for %(time)s more"), message.lease_expires_at

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypedDict
 from django_outbox.conf import SettingsReader, WrongValue, pattern_list, text
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
-from django_outbox.routing import matches
+from django_outbox.routing import matches, overlap
 
 
 class Wait(NamedTuple):
@@ -82,6 +82,15 @@ class ConsumedQueue:
         if not self.consumers:
             return tuple(consumers)
         return tuple(each for each in consumers if each.name in self.consumers)
+
+    def receivers(self, consumers: Iterable[Consumer]) -> tuple[Consumer, ...]:
+        """Return the readers of this queue, except those that handle none of the topics that it is bound to."""
+        return tuple(
+            each
+            for each in self.readers(consumers)
+            if not self.patterns
+            or any(overlap(key, pattern) for key in self.patterns for pattern in each.patterns)
+        )
 
 
 def named_consumers(names: Sequence[str]) -> tuple[Consumer, ...]:

@@ -48,16 +48,18 @@ from django_outbox.databases.claims import (
     blocked,
     claimable,
     claimed_rows,
+    selected,
 )
 from django_outbox.databases.clock import as_model_value
 from django_outbox.databases.connecting import refresh
 from django_outbox.databases.errors import is_lock_timeout, is_retryable
+from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
     MessageInProgress,
 )
-from django_outbox.routing import Kind, Ordering
+from django_outbox.routing import Kind, Ordering, TopicSelection
 
 logger = logging.getLogger("django_outbox.databases.base")
 
@@ -70,6 +72,15 @@ WHERE status = 'pending' AND {free}
 ORDER BY available_at, id
 LIMIT 1
 """
+_CLAIMABLE_IDS = """
+{with_busy}
+SELECT id FROM {table} {due_index} WHERE status = 'pending' AND {free} ORDER BY {order} LIMIT {rows}
+"""
+# The conditions for ``Limits.known_pauses`` and ``Limits.only``. The bound on the due time ends the scan early.
+_NO_OTHER_PAUSE = (
+    "NOT EXISTS (SELECT 1 FROM {pauses} AS pause WHERE pause.topics <> '' {others}) AND "
+)
+_ONLY = "id IN ({ids}) AND available_at <= (SELECT max(available_at) FROM {table} WHERE id IN ({ids})) AND "
 
 
 #: How often a transaction is attempted before a deadlock or lock timeout is raised to the caller.
@@ -484,6 +495,29 @@ class Database(ABC):
         )
         return float(rows[0][0]) if rows else None
 
+    def claimable_ids(self, limits: Limits) -> list[int]:
+        """Return the ids of the messages that a claim would take now, ignoring ``Limits.bytes``."""
+        rows = self._read_queue(*self._claiming(_CLAIMABLE_IDS, limits, rows=limits.rows))
+        return [row_id for (row_id,) in rows]
+
+    #: The pieces of ``FIRST_PARKED`` that differ between databases.
+    parked_words: ClassVar[Mapping[str, str]] = PARKED_WORDS
+
+    def first_parked(self, row_ids: Sequence[int], unordered: TopicSelection) -> set[int]:
+        """Return the ids of the first parked messages in the aggregates of these messages.
+
+        For each aggregate, these are the first one that was attempted and the first one that was not.
+        """
+        loose, params = selected(unordered, self.dialect)
+        sql = FIRST_PARKED.format(
+            table=self.table,
+            by_aggregate=self.dialect.force_index.format("django_outbox_aggregate"),
+            unordered=loose,
+            ids=", ".join(map(str, row_ids)),
+            **self.parked_words,
+        )
+        return {each for row in self._read_queue(sql, 2 * params) for each in row if each}
+
     def _read_queue(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
         """Run a query that searches for claimable messages, and return its rows."""
         with self.connection.cursor() as cursor:
@@ -504,6 +538,7 @@ class Database(ABC):
             due += "available_at >= %s AND "
         free = claimable(dialect, self.table, limits, due)
         (with_busy, busy_params), (condition, free_params) = free.with_busy, free.condition
+        condition = self._obeying_pauses(limits) + condition
         index = "django_outbox_tasks" if limits.by_priority else "django_outbox_due"
         text = sql.format(
             table=self.table,
@@ -516,6 +551,17 @@ class Database(ABC):
         )
         params = busy_params + free_params
         return text, tuple(limits.due_since if each is DUE_SINCE else each for each in params)
+
+    def _obeying_pauses(self, limits: Limits) -> str:
+        """Return the SQL conditions for ``known_pauses`` and ``only``, each followed by AND."""
+        sql = ""
+        if limits.known_pauses is not None:
+            known = ", ".join(map(str, limits.known_pauses))
+            others = f"AND pause.id NOT IN ({known})" if known else ""
+            sql = _NO_OTHER_PAUSE.format(pauses=self._table_of("Pause"), others=others)
+        if limits.only:
+            sql += _ONLY.format(table=self.table, ids=", ".join(map(str, limits.only)))
+        return sql
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         """Return the database's current time, followed by the result of each query."""

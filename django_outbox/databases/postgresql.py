@@ -47,6 +47,7 @@ from django_outbox.databases.connecting import (
 )
 from django_outbox.databases.errors import is_lock_timeout, is_serialization_failure, is_void_plan
 from django_outbox.databases.listening import CLAIM_LOCK, PostgreSQLListener, lock_key
+from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.routing import Kind
 
@@ -330,10 +331,7 @@ _UNPOOL = "Connect the relay directly to the server, or set OUTBOX['WAKEUP'] to 
 _IDENTITY = """
 SELECT extract(epoch FROM pg_postmaster_start_time()), current_database(), to_regclass(%s)::oid
 """
-_WALK_INDEXES = """
-SELECT set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
-    set_config('enable_sort', 'off', TRUE)
-"""
+_WALK_INDEXES = f"SELECT {_PLANNER_SETTINGS}"
 
 
 class PostgreSQL(Database):
@@ -342,6 +340,7 @@ class PostgreSQL(Database):
     vendor = "postgresql"
     supports_notify = compat.uses_psycopg3()
     supports_due_since = True
+    parked_words = POSTGRESQL_PARKED_WORDS
     copied_as: ClassVar[Mapping[str, str]] = {
         "message_id": "message_id::text",
         "payload": "payload::text",
@@ -585,7 +584,8 @@ class PostgreSQL(Database):
         )
         params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
         try:
-            rows = self._run_prepared([*self._calls_before_claim(limits), sql], params)
+            statements = [*self._calls_before_claim(limits), sql]
+            rows = self._run_prepared(statements, params, is_reused=not limits.only)
         except DatabaseError as error:
             if not is_lock_timeout(error):
                 raise
@@ -601,9 +601,15 @@ class PostgreSQL(Database):
         return self._run_prepared([f"SELECT {_PLANNER_SETTINGS}", sql], params)
 
     def _run_prepared(
-        self, statements: Sequence[str], params: Sequence[Any]
+        self, statements: Sequence[str], params: Sequence[Any], *, is_reused: bool = True
     ) -> Sequence[Sequence[Any]]:
-        """Run the statements in one transaction and one round trip. Return the last one's rows."""
+        """Run the statements in one transaction and one round trip. Return the last one's rows.
+
+        They are not prepared if ``is_reused`` is false.
+        """
+        if not is_reused:
+            with self._transaction_for(1) as cursor:
+                return run_together(cursor, [*self._isolation(), *statements], params)
         try:
             with self._transaction_for(1) as cursor:
                 rows = run_together(

@@ -20,8 +20,10 @@ from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.fan_out import stored_queue
+from django_outbox.deliveries.pausing import DeliveryGate
 from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
 from django_outbox.models import DestinationKind
+from django_outbox.pauses.state import INTERVAL, PauseWatch
 
 #: The name of the consumer that runs Django tasks.
 TASK_CONSUMER: Final = "django-tasks"
@@ -103,6 +105,10 @@ class Dispatcher:
         """
         self._turn = threading.Lock()
         self._are_stored = False
+        self.pauses = PauseWatch(store.database.alias)
+        self._gate = DeliveryGate(store, self.pauses)
+        self._is_moving = False
+        """Whether the last search parked or restored deliveries because of a pause, so that there may be more."""
         self._least_used = 0.0
         self._served: dict[tuple[int, str], float] = {}
         """When each destination's task queue was last claimed from."""
@@ -136,7 +142,10 @@ class Dispatcher:
             self.store_consumers()
             if timeout and not self._wait(until):
                 return None
-            return self._claim(limit, [name for name in self.consumers if name not in skip])
+            names = [name for name in self.consumers if name not in skip]
+            while (claim := self._claim(limit, names)) is None and self._is_moving and not timeout:
+                pass
+            return claim
         finally:
             self._turn.release()
 
@@ -191,6 +200,9 @@ class Dispatcher:
 
     def _claim(self, limit: int, names: Sequence[str]) -> Claim | None:
         self._look_at = 0.0  # It stays so if a statement fails or a claim succeeds.
+        paused = self.pauses.current()
+        names = [name for name in names if name not in paused.consumers]
+        is_moving = self._gate.restore()
         survey = self.store.survey(DestinationKind.CONSUMER, names)
         has_more = False
         if survey.to_unblock:
@@ -201,9 +213,14 @@ class Dispatcher:
             if claim := self._claim_from(lane, limit):
                 self._interval = self._shortest
                 return claim
+            is_moving |= self._gate.has_parked
         if has_more:
             return self._claim(limit, names)
-        self._look_at = monotonic() + self._seconds_to_wait(lanes)
+        self._is_moving = is_moving
+        seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
+        if paused.consumers or paused.topic_pauses:  # The end of a pause wakes nobody.
+            seconds = min(seconds, INTERVAL)
+        self._look_at = monotonic() + seconds
         return None
 
     def _seconds_to_wait(self, lanes: Sequence[Lane]) -> float:
@@ -242,7 +259,7 @@ class Dispatcher:
             self._settings.batch_bytes,
         )
         lease = Lease.new(self._settings.lease, self._name)
-        claimed = self.store.claim(lane, rows, size, lease)
+        claimed = self._gate.admit(lane, self.store.claim(lane, rows, size, lease))
         if not claimed:
             return None
         self._served[lane.destination_id, lane.queue] = began
@@ -252,9 +269,8 @@ class Dispatcher:
         if heads and len(claimed) < rows:
             size -= sum(len(each.message.body) for each in claimed if each.message)
             if size > 0:
-                claimed += self.store.claim_successors(
-                    lane, heads, rows - len(claimed), size, lease
-                )
+                more = self.store.claim_successors(lane, heads, rows - len(claimed), size, lease)
+                claimed += self._gate.admit(lane, more)
         # What may kill the process comes last, and the most likely cause comes last of all.
         claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))
         return Claim(consumer, claimed, began)

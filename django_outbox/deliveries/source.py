@@ -91,6 +91,7 @@ class DatabaseSource(Source):
     """
 
     transport = "database"
+    obeys_pauses = True
     fetch_size = MOST_ROWS
     timeout_advice = (
         "That is more than OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT'] ({:g} s), after which its lease is no longer"

@@ -129,6 +129,7 @@ class DeliveryWorkers(Workers):
     def run_due(self, stop: Stop) -> int:
         """Handle the deliveries that are due, and return their number."""
         self._dispatcher.is_draining = True
+        self._dispatcher.pauses.forget()
         return super().run_due(stop)
 
     @contextmanager

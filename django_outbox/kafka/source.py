@@ -358,6 +358,10 @@ class KafkaSource(Source):
             self._paused.remove(key)
             self._resume([key])
 
+    def skip_queues(self, names: frozenset[str]) -> None:
+        """Commit the stored offsets and leave the consumer group. ``fetch()`` joins it again."""
+        self._disconnect()
+
     def keep_alive(self, *, idle: bool) -> None:
         """Poll with all partitions paused, so that rebalances proceed. ``fetch()`` resumes them."""
         if self._client is None or not (idle or monotonic() - self._polled_at > _POLL_INTERVAL):

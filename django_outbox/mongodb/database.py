@@ -63,7 +63,7 @@ from django_outbox.mongodb import compat
 from django_outbox.mongodb.documents import STATE, defaults, take_numbers
 from django_outbox.mongodb.order import BusyAggregates, selected
 from django_outbox.mongodb.sessions import database_errors
-from django_outbox.routing import Ordering
+from django_outbox.routing import Ordering, TopicSelection
 
 T = TypeVar("T")
 
@@ -312,6 +312,10 @@ class MongoDB(Database):
             return []
         with self.atomic():
             now = self._take_turn()
+            if limits.known_pauses is not None:
+                pauses = apps.get_model("django_outbox", "Pause").objects.using(self.alias)
+                if pauses.exclude(topics="").exclude(id__in=limits.known_pauses).exists():
+                    return []
             due = self._claimable(limits).filter(available_at__lte=as_aware(now))
             sizes = due.order_by(*limits.order).values_list("id", "size")[: limits.rows]
             ids = _within(limits.bytes, sizes)
@@ -385,6 +389,30 @@ class MongoDB(Database):
             return None
         return max((as_aware(due) - self._now()).total_seconds(), 0.0)
 
+    def claimable_ids(self, limits: Limits) -> list[int]:
+        due = self._claimable(limits).filter(available_at__lte=self._now())
+        return list(due.order_by(*limits.order).values_list("id", flat=True)[: limits.rows])
+
+    def first_parked(self, row_ids: Sequence[int], unordered: TopicSelection) -> set[int]:
+        wanted = self._queryset.filter(id__in=row_ids).values_list("aggregate_id", flat=True)
+        parked = self._queryset.paused().filter(~selected(unordered), aggregate_id__in=list(wanted))
+        pipeline = [
+            *compat.match_of(parked),
+            {"$set": {"tried": {"$gt": ["$attempts", 0]}}},
+            {"$set": {"due": {"$cond": ["$tried", None, "$available_at"]}}},
+            {
+                "$group": {
+                    "_id": {"type": "$aggregate_type", "id": "$aggregate_id", "tried": "$tried"},
+                    "first": {"$top": {"sortBy": {"due": 1, "id": 1}, "output": "$id"}},
+                }
+            },
+        ]
+        with database_errors():
+            found = self._messages.aggregate(
+                pipeline, session=self._session, hint="django_outbox_aggregate"
+            )
+            return {each["first"] for each in found}
+
     def _now(self) -> datetime:
         with database_errors():
             return read_clock(self.alias)
@@ -393,6 +421,8 @@ class MongoDB(Database):
         """Return the messages that a claim with these limits may take, ignoring their due times."""
         free = self._queryset.pending().not_leased().filter(kind__in=limits.kinds)
         free = free.filter(selected(limits.topics), selected(limits.reachable))
+        if limits.only:
+            free = free.filter(id__in=limits.only)
         if limits.by_priority:
             free = free.filter(niceness__isnull=False)
         if limits.unordered.is_everything:

@@ -21,6 +21,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import Group, grouped_parts
 from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.parking import is_parked
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
@@ -53,7 +54,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
     deliveries = Delivery.objects.using(alias)
     own = [deliveries.filter(destination_id=pk) for pk, _, _ in destinations]
     pending = _by_destination(
-        [_pending(each) for each in own], ("is_due", "was_tried"), "available_at"
+        [_pending(each) for each in own], ("is_due", "was_tried", "is_paused"), "available_at"
     )
     # The index alone answers the count. The causes need the rows, so only the latest are read.
     dead = _by_destination([_dead(each, statistics.COUNTED + 1) for each in own], (), "id")
@@ -68,7 +69,8 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
         is_capped = sum(group.number for group in pending[pk]) > statistics.COUNTED
         due = [group for group in pending[pk] if group.key[1]]
         waiting = [*(group for group in due if not group.key[2]), *blocked[pk]]
-        retrying = [group for group in pending[pk] if group.key[2]]
+        waiting += [group for group in pending[pk] if group.key[3]]
+        retrying = [group for group in pending[pk] if group.key[2] and not group.key[3]]
         dead_number = sum(group.number for group in dead[pk])
         rows.append(
             FlowRow(
@@ -95,9 +97,11 @@ def _pending(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
         Q(is_running=False) | Q(lease_expires_at__lte=DatabaseNow()), status=DeliveryStatus.PENDING
     )
     rows = rows.order_by("queue", "niceness", "available_at").annotate(
-        is_due=flag(Q(available_at__lte=DatabaseNow())), was_tried=flag(Q(attempts__gt=0))
+        is_due=flag(Q(available_at__lte=DatabaseNow())),
+        was_tried=flag(Q(attempts__gt=0)),
+        is_paused=flag(is_parked()),
     )
-    columns = ("destination_id", "available_at", "is_due", "was_tried")
+    columns = ("destination_id", "available_at", "is_due", "was_tried", "is_paused")
     first: QuerySet[Any, Any] = rows.values(*columns)[: statistics.COUNTED + 1]
     return first
 

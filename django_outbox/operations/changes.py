@@ -138,7 +138,7 @@ def _requeue(rows: OutboxMessageQuerySet) -> int:
     waiting = rows.retrying().update(
         available_at=Least(F("available_at"), DatabaseNow()), unroutable_since=time_again
     )
-    waiting += rows.relayed().not_leased().filter(_POSTPONED).update(available_at=DatabaseNow())
+    waiting += rows.scheduled().not_leased().filter(_POSTPONED).update(available_at=DatabaseNow())
     # Relays claim the messages with the earliest due time first. Setting the due time to the
     # creation time puts a message ahead of the later messages of its aggregate.
     due_again = Case(When(aggregate_id="", then=DatabaseNow()), default=F("created_at"))

@@ -45,6 +45,10 @@ class StatusExtension:
         """Return additional metrics. The rows in ``flow`` and the diagnoses already have metrics."""
         return ()
 
+    def pauses(self, database: str) -> Iterable[Diagnosis]:
+        """Return what the app has paused in its own way, for the list of pauses."""
+        return ()
+
 
 _extensions: dict[type[StatusExtension], StatusExtension] = {}
 

@@ -269,6 +269,8 @@ class Selection:
             return IndexRows(tried, MessageState.RETRYING.index_order, is_by_id=False)
         if state is MessageState.READY:
             pending = pending.filter(available_at__lte=DatabaseNow())
+        elif state is MessageState.PAUSED:
+            pending = pending.paused()
         elif state is MessageState.SCHEDULED:
             pending = pending.filter(available_at__gt=DatabaseNow())
         return IndexRows(pending, MessageState.READY.index_order, is_by_id=False)

@@ -12,6 +12,7 @@ from django.utils.translation import pgettext_lazy
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.parking import is_parked_time
 from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
 
 
@@ -27,6 +28,7 @@ class MessageState(TextChoices):
     RETRYING = "retrying", pgettext_lazy("message", "retrying")
     IN_FLIGHT = "in_flight", pgettext_lazy("message", "in flight")
     BLOCKED = "blocked", pgettext_lazy("message", "blocked")
+    PAUSED = "paused", pgettext_lazy("message", "paused")
     OTHER_KIND = "other_kind", pgettext_lazy("message", "other kind")
     DEAD = "dead", pgettext_lazy("message", "dead")
     PUBLISHED = "published", pgettext_lazy("message", "published")
@@ -68,6 +70,7 @@ _MEANINGS: dict[MessageState, Promise] = {
     MessageState.RETRYING: _("Failed. Will be retried when due or requeued."),
     MessageState.IN_FLIGHT: _("A relay is publishing it."),
     MessageState.BLOCKED: _("Waits for an earlier message of its aggregate."),
+    MessageState.PAUSED: _("Waits until its topic or aggregate is resumed."),
     MessageState.OTHER_KIND: _("This project's relays do not publish this kind."),
     MessageState.DEAD: _("No longer retried. Requeue or discard it."),
     MessageState.PUBLISHED: _("Confirmed by the broker, or left to Debezium."),
@@ -88,6 +91,8 @@ def state_of(message: OutboxMessage) -> MessageState:
     clock = message.clock  # type: ignore[attr-defined]  # annotated
     if message.lease_expires_at is not None and message.lease_expires_at > clock:
         return MessageState.IN_FLIGHT
+    if is_parked_time(message.available_at):
+        return MessageState.PAUSED
     if message.kind not in outbox_settings().routes.kinds:
         return MessageState.OTHER_KIND
     if message.is_blocked:  # type: ignore[attr-defined]  # annotated

@@ -8,12 +8,12 @@ estimate.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 from django.db import connections
-from django.db.models import BooleanField, Case, Min, QuerySet, When
+from django.db.models import BooleanField, Case, Min, Q, QuerySet, When
 from django.db.models import Count as CountOf
 from django.db.models.functions import Left, TruncMinute
 
@@ -21,15 +21,18 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
+from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.idempotency.calls import unresolved_calls
 from django_outbox.models import (
     IsBlocked,
     OutboxMessage,
     OutboxMessageQuerySet,
+    Pause,
     RelayProcess,
 )
 from django_outbox.operations.states import MessageState, blocking_the_oldest
-from django_outbox.routing import Kind
+from django_outbox.pauses.messages import held_back, rows_of
+from django_outbox.routing import Kind, TopicSelection
 
 if TYPE_CHECKING:
     from django_outbox.operations.flow import ConsumerSeen, FlowRow
@@ -64,9 +67,12 @@ class Count:
 
 
 def count_messages(
-    messages: OutboxMessageQuerySet,
+    messages: OutboxMessageQuerySet, *, has_pauses: bool = False
 ) -> tuple[datetime, datetime | None, dict[str, Count]]:
-    """Return the database's time, the oldest due time and the message counts by state."""
+    """Return the database's time, the oldest due time and the message counts by state.
+
+    ``has_pauses`` keeps the counts of other states from reading through a large number of paused messages.
+    """
     # Order each query by its index. With a LIMIT but no ordering, the database might start scanning
     # in a part of the table that has no matching rows.
     states: dict[str, _Query] = {
@@ -75,6 +81,9 @@ def count_messages(
         if state not in (MessageState.BLOCKED, MessageState.OTHER_KIND)
     }
     waiting = messages.pending().order_by("available_at", "id")
+    if has_pauses:
+        before = Q(available_at__lt=as_parameter(PARKED_FROM, connections[messages.db]))
+        waiting, states["scheduled"] = waiting.filter(before), states["scheduled"].filter(before)
     kinds = outbox_settings().routes.kinds
     is_other = Case(When(kind__in=kinds, then=False), default=True, output_field=BooleanField())
     of_kind = waiting.not_leased().annotate(is_other=is_other).values("is_other")
@@ -386,6 +395,35 @@ class OpenCalls:
 
 
 @dataclass(frozen=True, slots=True)
+class PauseSeen:
+    """A pause that is in force."""
+
+    kind: str
+    name: str
+    paused_by: str
+    reason: str
+    paused_at: datetime
+    ends_at: datetime | None
+    topics: tuple[str, ...] = ()
+    """The patterns of the topics that the relays hold back for it."""
+    queues: tuple[str, ...] = ()
+    """The brokers' queues that it stops. Only ``collect_status()`` fills this."""
+
+    @property
+    def note(self) -> str:
+        """Return who paused this, and why."""
+        return f"{self.paused_by}: {self.reason}"
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the pause as a JSON-serialisable dictionary."""
+        return {
+            **{name: getattr(self, name) for name in ("kind", "name", "paused_by", "reason")},
+            "paused_at": self.paused_at.isoformat(),
+            "ends_at": self.ends_at and self.ends_at.isoformat(),
+        }
+
+
+@dataclass(frozen=True, slots=True)
 class Stats:
     """A snapshot of the statistics of one outbox. Times are by the database's clock."""
 
@@ -394,7 +432,7 @@ class Stats:
     """The number of messages in each state.
 
     Each message is counted in one of ``ready``, ``scheduled``, ``retrying``, ``in_flight``,
-    ``other_kind``, ``dead``, ``published`` and ``discarded``. Messages counted as ``blocked`` are
+    ``paused``, ``other_kind``, ``dead``, ``published`` and ``discarded``. Messages counted as ``blocked`` are
     also counted as ready, scheduled or retrying.
     """
     oldest_due: timedelta | None
@@ -412,6 +450,8 @@ class Stats:
     """The unresolved calls of this project's consumers."""
     oldest_blocked_by: int | None = None
     """The primary key of the failed message that blocks the oldest due message, if there is one."""
+    pauses: tuple[PauseSeen, ...] = field(default=(), kw_only=True)
+    """The pauses that are in force, oldest first."""
 
     # Only collect_status() fills the remaining fields.
     dead_letters: Mapping[str, int | None] = field(default_factory=dict)
@@ -424,6 +464,13 @@ class Stats:
     """The figures of each queue, consumer and other destination."""
     extra: Mapping[str, Any] = field(default_factory=dict)
     """Values that extensions have added, each under a key of its own."""
+
+    def pause_of(self, kind: str, name: str) -> PauseSeen | None:
+        """Return the pause that stops this queue or consumer, or None if it is not paused."""
+        for each in self.pauses:
+            if (each.kind, each.name) == (kind, name) or (kind == "queue" and name in each.queues):
+                return each
+        return None
 
     @property
     def has_more_failures(self) -> bool:
@@ -504,6 +551,7 @@ class Stats:
                 "is_estimate": self.calls.count.is_estimate,
                 "oldest_seconds": in_seconds(self.calls.oldest),
             },
+            "pauses": [each.as_json() for each in self.pauses],
             "dead_letters": dict(self.dead_letters),
             "brokers": self.broker_problems,
             "flow": [row.as_json() for row in self.flow],
@@ -520,7 +568,11 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
     """
     alias = database or outbox_alias()
     messages = OutboxMessage.objects.using(alias)
-    taken_at, oldest_due_at, counts = count_messages(messages)
+    pauses = _pauses(alias)
+    topics = TopicSelection.only(pattern for each in pauses for pattern in each.topics)
+    taken_at, oldest_due_at, counts = count_messages(messages, has_pauses=not topics.is_nothing)
+    if oldest_due_at is not None and not topics.is_nothing:
+        oldest_due_at = _count_as_paused(messages, topics, counts)
     per_minute, latency = throughput(messages, taken_at)
     oldest_due = None if oldest_due_at is None else max(taken_at - oldest_due_at, timedelta(0))
     may_be_stuck = counts["blocked"].number and (counts["retrying"].number or counts["dead"].number)
@@ -534,8 +586,39 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
         latency=latency,
         failures=failure_groups(messages),
         relays=_relays(alias),
+        pauses=pauses,
         calls=_open_calls(taken_at) if with_calls else OpenCalls(Count(0), None),
     )
+
+
+def _pauses(alias: str) -> tuple[PauseSeen, ...]:
+    connection = connections[alias]
+    return tuple(
+        PauseSeen(
+            *(each.kind, each.name, each.paused_by, each.reason),
+            as_moment(each.paused_at, connection),
+            each.ends_at and as_moment(each.ends_at, connection),
+            tuple(each.topics.split()),
+        )
+        for each in Pause.objects.using(alias).active().order_by("id")
+    )
+
+
+def _count_as_paused(
+    messages: OutboxMessageQuerySet, topics: TopicSelection, counts: dict[str, Count]
+) -> datetime | None:
+    """Correct the counts for the paused messages that no relay has set aside yet, among the first due ones.
+
+    Return when the oldest of the other messages became due.
+    """
+    due = messages.due().order_by("available_at", "id")
+    rows = rows_of(due[:SAMPLE])
+    held = held_back(messages.db, rows, topics)
+    tried = sum(row.was_tried for row in rows if row.id in held)
+    changes = {"paused": len(held), "retrying": -tried, "ready": tried - len(held)}
+    for state, change in changes.items():
+        counts[state] = replace(counts[state], number=max(counts[state].number + change, 0))
+    return _due_since(due.filter(id__in=[row.id for row in rows if row.id not in held]))
 
 
 def _open_calls(now: datetime) -> OpenCalls:

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.models import PauseKind
 from django_outbox.operations.backlog import delivery_rows, read_brokers
 from django_outbox.operations.extensions import extensions
-from django_outbox.operations.flow import consumer_processes, reported_queues, with_reports
-from django_outbox.operations.stats import Stats, collect_stats
+from django_outbox.operations.flow import (
+    QUEUE,
+    FlowRow,
+    consumer_processes,
+    reported_queues,
+    with_reports,
+)
+from django_outbox.operations.pause_targets import broker_queues
+from django_outbox.operations.stats import PauseSeen, Stats, collect_stats
 
 
 def collect_status(*, database: str | None = None) -> Stats:
@@ -22,12 +32,31 @@ def collect_status(*, database: str | None = None) -> Stats:
     stats = replace(collect_stats(database=alias), consumers=consumer_processes(alias))
     deliveries = delivery_rows(stats, alias)
     brokers = read_brokers(reported_queues(stats))
+    stats = replace(stats, pauses=tuple(map(_with_queues, stats.pauses)))
+    rows = with_reports([*deliveries, *brokers.rows], stats)
     stats = replace(
         stats,
-        flow=tuple(with_reports([*deliveries, *brokers.rows], stats)),
+        flow=tuple(_with_pause(row, stats) for row in rows),
         dead_letters=brokers.dead_letters,
         brokers=brokers.problems,
     )
     for extension in extensions():
         stats = extension.extend(stats, alias)
     return stats
+
+
+def _with_queues(pause: PauseSeen) -> PauseSeen:
+    """Add the queues that a paused consumer reads, because its pause stops them."""
+    if pause.kind != PauseKind.CONSUMER:
+        return pause
+    try:
+        paused = [each for each in all_consumers() if each.name == pause.name]
+        queues = [queue.name for queue in broker_queues() if queue.receivers(paused)]
+    except ImproperlyConfiguredOutbox:  # The system checks report it.
+        return pause
+    return replace(pause, queues=tuple(queues))
+
+
+def _with_pause(row: FlowRow, stats: Stats) -> FlowRow:
+    pause = stats.pause_of(row.kind, row.name) or stats.pause_of(QUEUE, row.queue)
+    return replace(row, paused=pause.note) if pause else row

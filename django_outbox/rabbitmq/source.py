@@ -121,6 +121,7 @@ class RabbitMQSource(Source):
         self._timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
         self._prefetch = Prefetch(max(options.prefetch, 2 * batch), len(self.queues), self._timeout)
         self._subscription: Subscription | None = None
+        self._skipped: frozenset[str] = frozenset()
         self._has_received = False
         self._has_reduced = False
         self._must_resubscribe = False
@@ -230,6 +231,11 @@ class RabbitMQSource(Source):
         if subscription and not idle and self._prefetch.needs_resize(subscription.unacked):
             self._must_resubscribe = True
 
+    def skip_queues(self, names: frozenset[str]) -> None:
+        """Unsubscribe, which returns the prefetched messages. ``fetch()`` subscribes to the other queues again."""
+        self._skipped = names
+        self._unsubscribe()
+
     def close(self) -> None:
         """Send the collected acks and disconnect. RabbitMQ redelivers the unsettled messages."""
         self._unsubscribe()
@@ -242,7 +248,7 @@ class RabbitMQSource(Source):
         needed |= {name for queue in queues for _, name in queue.wait_queues}
         self._subscription = Subscription(
             self._options.connection,
-            self._options.consumed,
+            [name for name in self._options.consumed if name not in self._skipped],
             prefetch=self._prefetch.size,
             needed_exchanges=(self._options.topology.dead_letter_exchange,),
             needed_queues=sorted(needed),

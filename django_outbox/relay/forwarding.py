@@ -33,6 +33,7 @@ from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_unmigrated
+from django_outbox.deliveries.pausing import DeliveryGate
 from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import (
@@ -42,6 +43,7 @@ from django_outbox.models import (
     Destination,
     DestinationKind,
 )
+from django_outbox.pauses.state import PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch
@@ -75,6 +77,9 @@ class Forwarder:
         """How many of each publisher's next claims take a single delivery."""
         self._looks_at = 0.0
         self._due_at = inf
+        self.pauses = PauseWatch(database.alias)
+        self.has_parked = False
+        """Whether the last ``claim`` has set paused deliveries aside, so that another one is useful."""
 
     def look_again(self) -> None:
         """Make the next ``claim`` ask the database, because deliveries may have become due."""
@@ -93,11 +98,13 @@ class Forwarder:
 
         The caller must send each batch before it asks for the next.
         """
+        self.has_parked = False
         if self._aliases is None:
             self._aliases = self._find_aliases()
         if not self._aliases or monotonic() < self._looks_at:
             return
         self._looks_at = monotonic() + self._poll
+        self.pauses.current()
         lanes = self._lanes(self._aliases - set(unavailable))
         self._due_at = monotonic() + min((lane.due_in for lane in lanes), default=inf)
         served = set[str]()
@@ -171,6 +178,11 @@ class Forwarder:
                 continue
             self._alone[alias] -= is_alone
             claimed += self._successors(lane, claimed, rows, lease)
+            gate = DeliveryGate(store, self.pauses)
+            claimed = gate.admit(lane, claimed)
+            if gate.has_parked:
+                self.has_parked = True
+                self.look_again()
             gone = [each for each in claimed if each.message is None]
             if not gone:
                 return self._start(alias, claimed, began)

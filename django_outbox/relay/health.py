@@ -43,7 +43,7 @@ PROBE_INTERVAL: Final = 10.0
 #: Seconds that a stopping relay waits for a probe, which should end before its publisher is closed.
 _PROBE_GRACE: Final = 1.0
 #: What this code can do that older relays cannot. ``RelayProcess.objects.without()`` tests for these.
-FEATURES: Final = ("deliveries",)
+FEATURES: Final = ("deliveries", "pauses")
 
 
 class Heartbeat:

@@ -37,6 +37,7 @@ from django_outbox.publishers.registry import publisher_for as registered_publis
 from django_outbox.publishers.several import combine
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
+from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, Watcher
 from django_outbox.relay.policy import (
     BatchSize,
@@ -120,6 +121,7 @@ class Relay:
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)
+        self._gate = PauseGate(self.database)
         self._forwarder = Forwarder(
             self.database, self.settings, self._publishers, self._limits, self._name
         )
@@ -301,7 +303,11 @@ class Relay:
         if limits.reachable.is_nothing:
             return False
         in_flight = len(self._in_flight)
-        batch = self.database.claim(limits, self._name)
+        batch = self._gate.claim(limits, self._name)
+        if self._gate.watch.paused.topic_pauses:
+            self._cursor = ClaimCursor()  # Restored rows have their old due times.
+        if batch is None and self._gate.has_more:
+            return True
         if batch is None and not limits.unroutable_apart and self._unroutable.search():
             self._cursor = ClaimCursor()
             return self._claim()
@@ -320,7 +326,7 @@ class Relay:
         self._publish(batch, is_full=is_full)
         # If the batch was not full, do not claim again until something has changed.
         size = sum(each.size for each in batch.claimed)
-        self._may_find_more = is_full or 2 * size >= limits.bytes
+        self._may_find_more = is_full or 2 * size >= limits.bytes or self._gate.has_more
         return True
 
     def _forward(self) -> bool:
@@ -333,7 +339,7 @@ class Relay:
         for alias, batch in self._forwarder.claim(unavailable):
             has_claimed = True
             self._publish(batch, publisher=alias)
-        return has_claimed
+        return has_claimed or self._forwarder.has_parked
 
     def _publish(
         self, batch: Batch, *, is_full: bool = False, publisher: str | None = None
@@ -414,7 +420,9 @@ class Relay:
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
         self._may_find_more = True
+        self._gate.look_again()
         self._forwarder.look_again()
+        self._forwarder.pauses.forget()
         self._in_flight: InFlightBatches = InFlightBatches(
             self.settings,
             self._publishers,
@@ -494,7 +502,7 @@ class Relay:
         at_most = min(
             self._breakers.seconds_to_probe(), max(self._heartbeat.seconds_to_next, _RECEIPTS_WAIT)
         )
-        at_most = min(at_most, self._forwarder.seconds_to_look())
+        at_most = min(at_most, self._forwarder.seconds_to_look(), self._gate.seconds_to_look)
         limits = self._limits_now()
         if limits.due_since is not None:
             at_most = min(at_most, max(self._cursor.ends - monotonic(), 0))

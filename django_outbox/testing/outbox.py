@@ -28,6 +28,7 @@ from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers, consumers_for
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.destinations import (
     database_publishers,
     routed_consumers,
@@ -250,7 +251,9 @@ class Outbox:
         :returns: The number of messages and deliveries that were changed.
         """
         return sum(
-            rows.filter(available_at__gt=DatabaseNow()).update(available_at=DatabaseNow())
+            rows.filter(~is_parked(), available_at__gt=DatabaseNow()).update(
+                available_at=DatabaseNow()
+            )
             for rows in (self._rows().pending(), Delivery.objects.using(outbox_alias()).open())
         )
 

@@ -103,6 +103,8 @@ class Source(ABC):
         " again while it is being handled. Make the handler faster, or raise that setting."
     )
     """Logged when a handler exceeds ``CONSUMER_TIMEOUT``, formatted with the timeout in seconds."""
+    obeys_pauses: bool = False
+    """Whether the source itself leaves out the messages of paused consumers, so that the worker need not."""
     logger: logging.Logger = logging.getLogger("django_outbox.consumers")
     """Where the worker logs outages of this source."""
 
@@ -177,6 +179,20 @@ class Pausable(Protocol):
 
     def resume(self, key: Hashable) -> None:
         """Fetch items with this key again."""
+
+
+@runtime_checkable
+class SkipsQueues(Protocol):
+    """A source that can leave a queue while an operator has paused it.
+
+    Without this protocol, the worker keeps the items that it has fetched and stops fetching from all queues.
+    """
+
+    def skip_queues(self, names: frozenset[str]) -> None:
+        """Stop receiving from these keys of ``Source.queues``, and receive from all others.
+
+        The unsettled items of these queues must be lost from now on. This is called whenever the set changes.
+        """
 
 
 @runtime_checkable

@@ -36,6 +36,7 @@ from django_outbox.transports.handling import (
     Undecoded,
     log_dead_letter,
 )
+from django_outbox.transports.pausing import SourcePauses
 from django_outbox.transports.waiting import Blocked, Waiting
 
 logger = logging.getLogger("django_outbox.consumers")
@@ -80,6 +81,7 @@ class Worker:
         self._handlers = Handlers(source, self.consumers, self._wait_for_database)
         self._kept_alive = source if isinstance(source, KeptAlive) else None
         self._leased = source if isinstance(source, Leased) else None
+        self._pauses = SourcePauses(source, self.consumers)
         self._batch = max((each.batch or 1 for each in self.consumers), default=1)
         self._stop: Stop = _NeverStop()
         self._waiting = Waiting(source)
@@ -118,6 +120,7 @@ class Worker:
         self._stop, self._until_empty = stop or _NeverStop(), until_empty
         self._count, self._max_messages = 0, inf if max_messages is None else max_messages
         self._waiting = Waiting(self.source)
+        self._pauses.forget()
         # With until_empty this may be a web process or a test, whose logging and connections are not ours.
         with (
             nullcontext() if until_empty else counting_repeats(),
@@ -141,6 +144,8 @@ class Worker:
         outages, timeout = 0, 0.0
         while self._should_continue():
             self.on_turn()
+            if not self._wait_while_paused():
+                break
             try:
                 self._catch_up()
                 if not self._should_continue():
@@ -165,6 +170,15 @@ class Worker:
                     raise
                 outages += 1
                 self._wait_for_source(error, outages)
+
+    def _wait_while_paused(self) -> bool:
+        """Wait while an operator has paused all that this worker reads. Return False if the run must end instead."""
+        while self._pauses.stop_worker():
+            if self._until_empty or self._sleep(_IDLE):
+                return False
+            self._handlers.activity.set_connected(True)  # Not being subscribed is no fault now.
+            refresh_all()
+        return True
 
     def _should_continue(self) -> bool:
         return not self._stop.is_set and self._count < self._max_messages
@@ -220,8 +234,11 @@ class Worker:
         batch_consumers: dict[Hashable, tuple[Consumer, ...]] = {}  # by ordering key
         while left or batch:
             self._between_messages(idle=False)
-            if not self._should_continue():
+            if not self._wait_while_paused() or not self._should_continue():
                 return
+            if batch and self.source.is_lost(batch[0].item):  # A pause has ended its subscription.
+                batch = [each for each in batch if not self.source.is_lost(each.item)]
+                continue
             if left and not self._ends_batch(left[0], batch, batch_consumers):
                 each = left.popleft()
                 if self.source.is_lost(each.item) or self._queue_if_blocked(each):

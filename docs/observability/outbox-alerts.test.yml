@@ -205,3 +205,19 @@ tests:
         eval_time: 7m
         exp_samples:
           - { labels: '{job="billing"}', value: 1 }
+
+  - name: a pause is forgotten in one service and ignored in another
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_paused_seconds{job="billing", kind="topic", name="invoice.#"}'
+        values: 90000x20
+      - series: 'django_outbox_paused_seconds{job="shop", kind="consumer", name="ledger"}'
+        values: 600x20
+      - series: 'django_outbox_problems{job="shop", code="pause_ignored", level="warning", subject="ledger"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertname=~"OutboxPause.*", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{job="billing", alertname="OutboxPausedLong"}', value: 1 }
+          - { labels: '{job="shop", alertname="OutboxPauseIgnored"}', value: 1 }

@@ -196,6 +196,25 @@ groups:
           description: >-
             Run manage.py outbox_dead_letters to see why, fix the cause, and then requeue or discard them.
 
+      - alert: OutboxPausedLong
+        expr: max by (job, kind, name) (django_outbox_paused_seconds) > 86400
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#work-is-paused
+          summary: The {{ $labels.kind }} {{ $labels.name }} has been paused for {{ $value | humanizeDuration }}.
+          description: >-
+            Its messages pile up. Run manage.py outbox_pause to see who paused it and why.
+
+      - alert: OutboxPauseIgnored
+        expr: max by (job, subject) (django_outbox_problems{code="pause_ignored"}) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#work-is-paused
+          summary: A process ignores a pause.
+          description: >-
+            It runs an older version or is a Celery worker. Stop or upgrade it.
+
       - alert: OutboxUnwatched
         # The second line detects a job that reported within the last day and no longer does.
         expr: |

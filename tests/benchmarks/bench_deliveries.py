@@ -21,7 +21,6 @@ import os
 import random
 import time
 from contextlib import ExitStack
-from datetime import timedelta
 from statistics import median
 
 import django
@@ -35,9 +34,10 @@ from django.test.utils import setup_databases, teardown_databases
 
 from django_outbox import enqueue
 from django_outbox.consumers import Consumer
-from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
+from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.operations.pauses import pause
 from tests.benchmarks.delivering import SINK, command
 from tests.support import services
 from tests.support.children import Child
@@ -45,7 +45,7 @@ from tests.support.rabbitmq import Broker
 from tests.support.relay_children import rabbitmq_outbox
 
 DATABASE = {"PUBLISHERS": {"default": {"BACKEND": DATABASE_PUBLISHER}}}
-TABLES = ("outboxmessage", "delivery", "destination", "processedmessage", "taskrun")
+TABLES = ("outboxmessage", "delivery", "destination", "processedmessage", "taskrun", "pause")
 TOGETHER = ("outbox_consume", "--relay")
 
 
@@ -168,10 +168,8 @@ def claim(options):
     ):
         empty()
         own, paused = destination(), destination("paused")
-        sql(
-            "UPDATE django_outbox_destination SET not_before = now() + INTERVAL '1 day' WHERE id = %s",
-            paused,
-        )
+        if way == "paused":
+            pause(consumer="paused", by="bench", reason="measuring")
         due = due or "now() + CASE WHEN n <= 1000 THEN INTERVAL '1 day' ELSE INTERVAL '0' END"
         if status:
             sql(
@@ -184,19 +182,19 @@ def claim(options):
         deliveries(own, 3000)
         sql("ANALYZE")
         connection.close()
-        found[way] = median(claim_time() for _ in range(30))
+        alike = {"patterns": ("a.b",), "handler": print, "batch": 100}
+        consumers = [Consumer(name=name, **alike) for name in ("bench", "paused")]
+        dispatcher = Dispatcher(store_for(), consumers)
+        found[way] = median(claim_time(dispatcher) for _ in range(30))
     return found, "ms"
 
 
-def claim_time():
-    store, began = store_for(), time.perf_counter()
-    [lane] = [
-        each for each in store.survey("consumer", ["bench", "paused"]).lanes if each.due_in <= 0
-    ]
-    claimed = store.claim(lane, 100, 10**7, Lease.new(timedelta(minutes=1), "bench"))
+def claim_time(dispatcher):
+    began = time.perf_counter()
+    claim = dispatcher.claim(100, 0)
     seconds = time.perf_counter() - began
-    assert len(claimed) == 100
-    store.finish(claimed)
+    assert (claim.consumer.name, len(claim.deliveries)) == ("bench", 100)
+    dispatcher.store.finish(claim.deliveries)
     return 1000 * seconds
 
 

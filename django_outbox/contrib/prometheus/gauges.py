@@ -69,6 +69,15 @@ def _of_outbox(stats: Stats, publishers: Iterable[str]) -> Iterator[Gauge]:
         ("queue",),
         {(queue,): number for queue, number in stats.dead_letters.items()},
     )
+    yield Gauge(
+        "paused_seconds",
+        "How long each topic, consumer or queue has been paused.",
+        ("kind", "name"),
+        {
+            (each.kind, each.name): (stats.taken_at - each.paused_at).total_seconds()
+            for each in stats.pauses
+        },
+    )
     yield _single(
         "oldest_due_seconds",
         "How long the oldest due message has been due, or 0 if none is due.",
@@ -107,6 +116,7 @@ def _of_flow(stats: Stats) -> Iterator[Gauge]:
     yield gauge("backlog", "Messages that wait to be handled.", lambda row: _number(row.backlog))
     yield gauge("retrying", "Messages that wait for a retry.", lambda row: _number(row.retrying))
     yield gauge("dead", "Messages that are no longer retried.", lambda row: _number(row.dead))
+    yield gauge("paused", "1 if it is paused, otherwise 0.", lambda row: int(bool(row.paused)))
     yield gauge("attached", "Consumers that are connected.", lambda row: row.attached)
     yield gauge(
         "oldest_seconds",

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.operations.diagnoses import consuming, publishing
+from django_outbox.operations.diagnoses import consuming, pauses, publishing
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.extensions import extensions
 from django_outbox.operations.stats import Stats
@@ -23,6 +23,7 @@ __all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline"]
 CONDITIONS: tuple[Condition, ...] = (
     publishing.no_relay,
     publishing.relay_too_old,
+    pauses.pause_ignored,
     publishing.broker_down,
     publishing.broker_unreachable,
     consuming.no_consumer,
@@ -38,6 +39,7 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.dead_letters,
     publishing.retrying,
     publishing.blocked,
+    pauses.paused,
 )
 
 

@@ -92,6 +92,13 @@ class WebhookStatus(StatusExtension):
             yield from _of_senders(figures, limits)
             yield from _of_endpoints(figures.endpoints)
 
+    def pauses(self, database: str) -> Iterator[Diagnosis]:
+        """Report the paused endpoints."""
+        if webhook_publishers() and has_table(Endpoint, database):
+            yield from _of_paused(
+                Endpoint.objects.using(database).filter(_STATES["paused"]).count()
+            )
+
     def gauges(self, stats: Stats) -> Iterator[Gauge]:
         """Yield the number of endpoints in each state, and the two waiting times."""
         if (figures := stats.extra.get(_KEY)) is None:
@@ -172,7 +179,11 @@ def _of_endpoints(counts: Mapping[str, int]) -> Iterator[Diagnosis]:
         yield Diagnosis(
             "webhook_endpoints_disabled", Level.WARNING, _KEY, summary % count, advice, button
         )
-    if count := counts["paused"]:
+    yield from _of_paused(counts["paused"])
+
+
+def _of_paused(count: int) -> Iterator[Diagnosis]:
+    if count:
         summary = ngettext(
             "%d webhook endpoint is paused.", "%d webhook endpoints are paused.", count
         )

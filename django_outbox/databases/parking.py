@@ -1,0 +1,80 @@
+"""Move paused rows out of the range that claims read, and back again.
+
+A row is *parked* by adding 7,200 years to its due time. It stays pending, keeps its order among the other
+parked rows, and gets its exact due time back when it is restored. docs/decisions/pauses.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from django.conf import settings
+from django.db import connections
+from django.db.models import DateTimeField, F, Func, Q
+
+#: The calendar repeats every 400 years, so the shift changes only the year. Rows are stored with it: keep it.
+_YEARS: Final = 7200
+SHIFT: Final = timedelta(days=146_097 * _YEARS // 400)
+#: A due time in this range means that the row is parked.
+PARKED_FROM: Final = datetime(9100, 1, 1, tzinfo=UTC)
+PARKED_UNTIL: Final = datetime(9700, 1, 1, tzinfo=UTC)
+
+_SHIFTED: Final = {
+    # In hours, because PostgreSQL would add days and years in the session's time zone.
+    "postgresql": f"(%(expressions)s {{sign}} INTERVAL '{SHIFT.days * 24} hours')",
+    "mysql": f"(%(expressions)s {{sign}} INTERVAL {_YEARS} YEAR)",
+    # SQLite compares timestamps as text, so the digits after the year must not be reformatted.
+    "sqlite": f"((substr(%(expressions)s, 1, 4) {{sign}} {_YEARS}) || substr(%(expressions)s, 5))",
+}
+
+# For each given row, the first parked row of its aggregate that was never attempted, and the first that was. The
+# comparisons are written as ranges, so that only the indexes by aggregate have the requested order.
+FIRST_PARKED: Final = """
+SELECT (
+    SELECT id FROM {table} AS other {by_aggregate}
+    WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
+        AND {from_first_parked} AND aggregate_type = one.aggregate_type AND {parked} AND NOT {unordered}
+    ORDER BY aggregate_id, aggregate_type, available_at, id LIMIT 1
+), (
+    SELECT id FROM {table} AS other {by_aggregate}
+    WHERE status = 'pending' AND attempts > 0 AND aggregate_type = one.aggregate_type
+        AND {same_id} AND {parked} AND NOT {unordered}
+    ORDER BY aggregate_id, id LIMIT 1
+)
+FROM {table} AS one WHERE id IN ({ids})
+"""
+_FROM, _UNTIL = (f"'{each:%Y-%m-%d %H:%M:%S}'" for each in (PARKED_FROM, PARKED_UNTIL))
+_SAME_ID: Final = "aggregate_id = one.aggregate_id"
+#: The words of ``FIRST_PARKED``. Only PostgreSQL needs the ranges.
+PARKED_WORDS: Final = {
+    "parked": f"available_at >= {_FROM} AND available_at < {_UNTIL}",
+    "from_first_parked": _SAME_ID,
+    "same_id": _SAME_ID,
+}
+POSTGRESQL_PARKED_WORDS: Final = PARKED_WORDS | {
+    "from_first_parked": "(aggregate_id, aggregate_type, available_at)"
+    f" >= (one.aggregate_id, one.aggregate_type, {_FROM}) AND aggregate_id <= one.aggregate_id",
+    "same_id": "aggregate_id BETWEEN one.aggregate_id AND one.aggregate_id",
+}
+
+
+def is_parked() -> Q:
+    """Return a filter for the pending messages or deliveries that are parked."""
+    zone = UTC if settings.USE_TZ else None
+    first, end = (each.replace(tzinfo=zone) for each in (PARKED_FROM, PARKED_UNTIL))
+    return Q(available_at__gte=first, available_at__lt=end)
+
+
+def is_parked_time(due: datetime) -> bool:
+    """Return whether a pending row with this due time is parked."""
+    return PARKED_FROM.year <= due.year < PARKED_UNTIL.year
+
+
+def shifted(alias: str, *, parks: bool) -> Any:
+    """Return the value for ``available_at`` that parks a row or, if ``parks`` is false, restores it."""
+    due, template = F("available_at"), _SHIFTED.get(connections[alias].vendor)
+    if template is None:
+        return due + SHIFT if parks else due - SHIFT
+    template = template.format(sign="+" if parks else "-")
+    return Func(due, template=template, output_field=DateTimeField())

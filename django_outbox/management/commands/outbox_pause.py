@@ -1,0 +1,55 @@
+"""``manage.py outbox_pause``: pause a topic, a consumer or a queue, or list the pauses."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_outbox.management.pausing import PauseCommand
+from django_outbox.operations.pause_status import pause_warnings
+from django_outbox.operations.pauses import pause
+from django_outbox.times import duration, moment_or_age, with_zone
+
+
+class Command(PauseCommand):
+    """Pauses one target, or lists the pauses if none is given."""
+
+    help = (
+        "Pauses a topic, a consumer or a queue until outbox_resume is run or the given time has"
+        " passed. Without options, lists what is paused."
+    )
+    verb = "Pause"
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
+        end = parser.add_mutually_exclusive_group()
+        end.add_argument(
+            "--for",
+            type=duration,
+            metavar="DURATION",
+            help="Resume automatically after this time, such as 30m or 2h.",
+        )
+        end.add_argument(
+            "--until",
+            type=moment_or_age,
+            metavar="TIME",
+            help="Resume automatically at this time, such as 2030-01-31T08:00.",
+        )
+
+    def run(self, target: dict[str, str], by: str, options: dict[str, Any]) -> None:
+        """Pause the target, and warn of processes that will not obey."""
+        until = options["until"] if options["for"] is None else options["for"]
+        if not target:
+            if options["reason"] or until is not None:
+                raise CommandError("Say what to pause, with --topic, --consumer or --queue.")
+            self.stdout.write("\n".join(self.listing()) or "Nothing is paused.")
+            return
+        if not options["reason"]:
+            raise CommandError("Say why, with --reason. Other operators will see it.")
+        stored = pause(**target, by=by, reason=options["reason"], until=until)
+        end = with_zone(stored.ends_at) if stored.ends_at else "it is resumed"
+        self.stdout.write(f"Paused the {stored} until {end}.")
+        for warning in pause_warnings(stored):
+            self.stderr.write(f"Warning: {warning}")

@@ -1,0 +1,31 @@
+"""``manage.py outbox_resume``: end the pause of a topic, a consumer or a queue."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_outbox.management.pausing import PauseCommand
+from django_outbox.operations.pauses import resume
+
+
+class Command(PauseCommand):
+    """Ends one pause."""
+
+    help = (
+        "Resumes a topic, a consumer or a queue that was paused. Name it as outbox_pause lists it."
+    )
+    verb = "Resume"
+
+    def run(self, target: dict[str, str], by: str, options: dict[str, Any]) -> None:
+        """Resume the target, and list the pauses that remain, because they may cover the same messages."""
+        if not target:
+            raise CommandError("Say what to resume, with --topic, --consumer or --queue.")
+        [(kind, name)] = target.items()
+        if resume(**target, by=by, reason=options["reason"] or ""):
+            self.stdout.write(f"Resumed the {kind} {name}.")
+        else:
+            self.stdout.write(f"The {kind} {name} was not paused.")
+        if remaining := list(self.listing()):
+            self.stdout.write("\n".join(["Still paused:", *remaining]))

@@ -1,0 +1,85 @@
+"""What the commands ``outbox_pause`` and ``outbox_resume`` share."""
+
+from __future__ import annotations
+
+import getpass
+from argparse import ArgumentParser
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import Any, ClassVar
+
+from django.db import connections
+
+from django_outbox.databases import serving
+from django_outbox.management.arguments import (
+    database_errors_in_words,
+    not_empty,
+    outbox_errors_in_words,
+    topic_pattern,
+)
+from django_outbox.management.output import OutboxCommand
+from django_outbox.models import PauseKind
+from django_outbox.operations.pause_status import other_pauses
+from django_outbox.operations.pauses import active_pauses
+from django_outbox.times import with_zone
+
+
+class PauseCommand(OutboxCommand):
+    """The base class of a command that acts on one topic, consumer or queue."""
+
+    verb: ClassVar[str]
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        what = parser.add_mutually_exclusive_group()
+        what.add_argument(
+            "--topic",
+            type=topic_pattern,
+            metavar="PATTERN",
+            help=f"{self.verb} this topic, or the topics of this pattern.",
+        )
+        what.add_argument(
+            "--consumer", type=not_empty, metavar="NAME", help=f"{self.verb} this consumer."
+        )
+        what.add_argument(
+            "--queue",
+            type=not_empty,
+            metavar="NAME",
+            help=f"{self.verb} this RabbitMQ or Kafka queue, with all of its consumers.",
+        )
+        parser.add_argument(
+            "--reason", type=not_empty, help="Why you are doing this. Do not include personal data."
+        )
+        parser.add_argument(
+            "--by",
+            type=not_empty,
+            metavar="NAME",
+            help="Who is doing this. The default is the operating system's user.",
+        )
+        parser.add_argument(
+            "--database", choices=list(connections), help="The alias of the outbox's database."
+        )
+
+    @database_errors_in_words()
+    def handle(self, *args: Any, **options: Any) -> None:
+        target = {kind: options[kind] for kind in PauseKind.values if options[kind] is not None}
+        given = options["database"]
+        with outbox_errors_in_words(), serving(given) if given else nullcontext():
+            self.run(target, options["by"] or _system_user(), options)
+
+    def run(self, target: dict[str, str], by: str, options: dict[str, Any]) -> None:
+        """Do the command's work. ``target`` has at most one entry, the keyword argument that names it."""
+        raise NotImplementedError
+
+    def listing(self) -> Iterator[str]:
+        """Yield the lines that describe the active pauses."""
+        for each in active_pauses():
+            end = f" until {with_zone(each.ends_at)}" if each.ends_at else ""
+            yield f"{each}  since {with_zone(each.paused_at)}{end}  {each.paused_by}: {each.reason}"
+        yield from (each.summary for each in other_pauses())
+
+
+def _system_user() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # A container's user may have no name.
+        return "command line"

@@ -1,0 +1,84 @@
+"""What operators have paused, and the processes that ignore it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Final
+
+from django.utils.translation import gettext as _
+
+from django_outbox.models import PauseKind
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.flow import QUEUE
+from django_outbox.operations.stats import PauseSeen, Stats
+from django_outbox.times import in_words, with_zone
+
+#: After this time, every worker that obeys a pause has left its queue, unless its handler is still running.
+_GRACE: Final = timedelta(seconds=30)
+
+
+def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each pause. This is information, and never fails a health check."""
+    summaries: dict[str, str] = {
+        PauseKind.TOPIC: _("The topic '%(name)s' has been paused for %(time)s."),
+        PauseKind.CONSUMER: _("The consumer '%(name)s' has been paused for %(time)s."),
+        PauseKind.QUEUE: _("The queue '%(name)s' has been paused for %(time)s."),
+    }
+    for each in stats.pauses:
+        words = {"name": each.name, "time": in_words(stats.taken_at - each.paused_at)}
+        advice = _("Its messages wait until somebody resumes it. None are lost.")
+        if each.ends_at is not None:
+            advice = _("Its messages wait until %s. None are lost.") % with_zone(each.ends_at)
+        summary = summaries.get(each.kind, summaries[PauseKind.TOPIC]) % words
+        yield Diagnosis("paused", Level.INFO, each.name, summary, advice, _button(), each.note)
+
+
+def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the running processes that do not obey a pause."""
+    older = [each.name for each in stats.relays_alive if "pauses" not in each.features]
+    if older and any(each.topics for each in stats.pauses):
+        yield Diagnosis(
+            "pause_ignored",
+            Level.WARNING,
+            "",
+            _("A relay runs an older version and ignores the pauses."),
+            _(
+                "Stop or upgrade it. Until then, it publishes paused messages, possibly out of order."
+            ),
+            Button(_("View the relays"), "django_outbox.relayprocess"),
+            ", ".join(older),
+        )
+    for row in stats.flow:
+        pause = stats.pause_of(row.kind, row.name) if row.kind == QUEUE else None
+        if pause and _is_consumed_anyway(stats, row.name, pause):
+            yield ignored_on_queue(row.name)
+
+
+def ignored_on_queue(queue: str) -> Diagnosis:
+    """Return the warning that a process goes on consuming a paused queue."""
+    return Diagnosis(
+        "pause_ignored",
+        Level.WARNING,
+        queue,
+        _("A process that ignores pauses is consuming the queue '%s'.") % queue,
+        _("It is an older version, a Celery worker or another service. Stop or upgrade it."),
+        _button(),
+    )
+
+
+def _is_consumed_anyway(stats: Stats, queue: str, pause: PauseSeen) -> bool:
+    running = [each for each in stats.consumers if each.is_alive]
+    reports = [report for each in running for report in each.reports if report.queue == queue]
+    if any(each.transport == "celery" for each in reports):
+        return True
+    row = next(each for each in stats.flow if (each.kind, each.name) == (QUEUE, queue))
+    # Only RabbitMQ counts a queue's consumers itself. Older versions send no heartbeat.
+    if not (row.transport == "rabbitmq" and row.backlog is not None and row.attached):
+        return False
+    is_settled = stats.taken_at - pause.paused_at > _GRACE
+    return not reports or (is_settled and not any(each.running_for for each in reports))
+
+
+def _button() -> Button:
+    return Button(_("View the pauses"), "django_outbox.pause")

@@ -1,0 +1,32 @@
+"""Show paused work as paused in the statistics of queues and consumers, and tell who ignores a pause."""
+
+from __future__ import annotations
+
+from django.utils.translation import gettext as _
+
+from django_outbox.databases import outbox_alias
+from django_outbox.models import Pause
+from django_outbox.operations.diagnoses import Diagnosis, diagnose
+from django_outbox.operations.extensions import extensions
+from django_outbox.operations.pauses import older_relays
+from django_outbox.operations.status import collect_status
+
+
+def pause_warnings(stored: Pause) -> list[str]:
+    """Return a sentence for each group of running processes that will not obey this pause."""
+    if older := older_relays(stored):
+        text = _(
+            "These relays run an older version and ignore the pause: %s. Stop or upgrade them."
+        )
+        return [text % ", ".join(older)]
+    if stored.topics:
+        return []
+    found = diagnose(collect_status(database=stored._state.db))
+    ignored = [each for each in found if each.code == "pause_ignored" and each.subject]
+    return [f"{each.summary} {each.advice}" for each in ignored]
+
+
+def other_pauses() -> list[Diagnosis]:
+    """Return what other apps have paused in their own way, such as webhook endpoints."""
+    alias = outbox_alias()
+    return [found for each in extensions() for found in each.pauses(alias)]

@@ -1,0 +1,190 @@
+"""Decide whether a topic, a consumer or a queue can be paused, and say why if it cannot."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from django.utils.module_loading import import_string
+from django.utils.translation import gettext as _
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.activity import Report
+from django_outbox.consumers.queues import ConsumedQueue
+from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.deliveries.destinations import has_deliveries, stored_consumers
+from django_outbox.encryption.tenancy import configured
+from django_outbox.exceptions import PauseRefused
+from django_outbox.models import Pause, PauseKind
+from django_outbox.operations.flow import consumer_processes
+from django_outbox.publishers.local import LocalPublisher
+from django_outbox.publishers.registry import all_brokers
+from django_outbox.routing import Kind, Route, covers, may_subscribe, overlap, pattern_regex
+from django_outbox.tenants import current_tenant
+
+
+def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
+    """Return the patterns of the topics that relays must hold back for this pause.
+
+    :raises PauseRefused: If the target is unknown or cannot be paused.
+    """
+    if kind is PauseKind.TOPIC:
+        _check_topic(name)
+        return (name,)
+    reports = [
+        report for each in consumer_processes(alias) if each.is_alive for report in each.reports
+    ]
+    if kind is PauseKind.QUEUE:
+        _check_queue(name, reports)
+        return ()
+    return _of_consumer(name, reports, alias)
+
+
+def broker_queues() -> list[ConsumedQueue]:
+    """Return the queues that the settings define on all brokers."""
+    return [queue for broker in all_brokers() for queue in broker.queues()]
+
+
+def _routes_of(pattern: str) -> list[Route]:
+    """Return the routes that the topics of this pattern can take."""
+    routes = outbox_settings().routes.routes
+    found = []
+    for position, route in enumerate(routes):
+        earlier = [each.pattern for each in routes[:position]]
+        is_hidden = covers(earlier, pattern) or covers(earlier, route.pattern)
+        if overlap(route.pattern, pattern) and not is_hidden:
+            found.append(route)
+    return found
+
+
+def _check_topic(pattern: str) -> None:
+    try:
+        pattern_regex(pattern)
+    except ValueError as error:
+        raise PauseRefused("invalid", str(error)) from None
+    if pattern.split() != [pattern]:
+        raise PauseRefused("invalid", _("A topic has no spaces. Pause one pattern at a time."))
+    routes = _routes_of(pattern)
+    if not routes:
+        text = _("No route in OUTBOX['ROUTES'] matches '%s', so there is nothing to pause.")
+        raise PauseRefused("unknown", text % pattern)
+    for route in routes:
+        if route.kind is Kind.DEBEZIUM:
+            text = _(
+                "'%(name)s' cannot be paused, because Debezium publishes the route '%(route)s' straight from"
+                " the database's log. Pause the Debezium connector, or choose a narrower pattern."
+            )
+            raise PauseRefused("debezium", text % {"name": pattern, "route": route.pattern})
+
+
+def _check_queue(name: str, reports: Sequence[Report]) -> None:
+    _refuse_celery(name, [each for each in reports if each.queue == name])
+    known = [queue.name for queue in broker_queues()]
+    if name not in known:
+        raise _unknown(_("The settings define no queue '%(name)s'. Known: %(known)s."), name, known)
+    _refuse_for_one_tenant(name)
+
+
+def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str, ...]:
+    _refuse_celery(name, [each for each in reports if each.consumer == name])
+    consumers = all_consumers()
+    consumer = next((each for each in consumers if each.name == name), None)
+    if consumer is None:
+        # Only another deployment may declare it, such as a newer version of the code.
+        if has_deliveries(alias) and stored_consumers(alias).filter(name=name).exists():
+            return ()
+        text = _(
+            "There is no consumer '%(name)s'. Declared: %(known)s. A Celery task cannot be paused as a"
+            " consumer: stop its queue with 'celery control cancel_consumer QUEUE'."
+        )
+        raise _unknown(text, name, [each.name for each in consumers])
+    for queue, names in _readers(consumers, reports).items():
+        if name not in names:
+            continue
+        if others := names - {name}:
+            text = _(
+                "'%(name)s' cannot be paused alone, because it shares the queue '%(queue)s' with %(others)s, and"
+                " a message is acknowledged for all of them at once. Pause the queue instead."
+            )
+            words = {"name": name, "queue": queue, "others": _listed(others)}
+            raise PauseRefused("shared_queue", text % words)
+        _refuse_for_one_tenant(queue)
+    return _inside_relay(consumer, consumers)
+
+
+def _readers(consumers: Sequence[Consumer], reports: Sequence[Report]) -> dict[str, set[str]]:
+    """Return the names of the consumers of each queue, by the settings or else by the running processes."""
+    found = defaultdict[str, set[str]](set)
+    for report in reports:
+        if report.consumer and report.transport != "database":
+            found[report.queue or report.transport].add(report.consumer)
+    declared = {
+        queue.name: {each.name for each in queue.receivers(consumers)} for queue in broker_queues()
+    }
+    return {**found, **declared}
+
+
+def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[str, ...]:
+    """Return the consumer's patterns that relays handle themselves. Pausing it holds back those topics."""
+    held = []
+    for pattern in consumer.patterns:
+        routes = [each for each in _routes_of(pattern) if may_subscribe(pattern, each.pattern)]
+        if not any(_is_local(alias) for route in routes for alias in route.publishers):
+            continue
+        others = {
+            each.name
+            for each in consumers
+            if each is not consumer
+            and any(overlap(pattern, own) and may_subscribe(own, pattern) for own in each.patterns)
+        }
+        others |= {
+            alias
+            for route in _routes_of(pattern)
+            for alias in route.publishers
+            if not _is_local(alias)
+        }
+        if others:
+            text = _(
+                "'%(name)s' cannot be paused alone, because it runs inside the relay, and the messages of"
+                " '%(pattern)s' also go to %(others)s. Pause the topic instead, or use the database transport."
+            )
+            words = {"name": consumer.name, "pattern": pattern, "others": _listed(others)}
+            raise PauseRefused("shared_topic", text % words)
+        held.append(pattern)
+    return tuple(held)
+
+
+def _is_local(alias: str) -> bool:
+    with suppress(ImportError, KeyError):  # The system checks report it.
+        backend = import_string(outbox_settings().publishers[alias].backend)
+        return isinstance(backend, type) and issubclass(backend, LocalPublisher)
+    return False
+
+
+def _refuse_celery(name: str, reports: Sequence[Report]) -> None:
+    for report in reports:
+        if report.transport == "celery":
+            text = _(
+                "'%(name)s' cannot be paused here, because Celery workers receive its messages. Run 'celery"
+                " control cancel_consumer %(queue)s', and later 'add_consumer', or pause the topic."
+            )
+            raise PauseRefused("celery", text % {"name": name, "queue": report.queue})
+
+
+def _refuse_for_one_tenant(queue: str) -> None:
+    hook = configured()
+    if hook is not None and current_tenant() is not None and not hook.is_shared(Pause):
+        text = _(
+            "The queue '%s' serves all tenants, so it cannot be paused for one. Pause this tenant's topic, or"
+            " pause the queue while no tenant is active."
+        )
+        raise PauseRefused("tenant", text % queue)
+
+
+def _unknown(text: str, name: str, known: Iterable[str]) -> PauseRefused:
+    return PauseRefused("unknown", text % {"name": name, "known": _listed(known) or "-"})
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(f"'{each}'" for each in sorted(names))

@@ -1,0 +1,179 @@
+"""Pause and resume topics, consumers and queues."""
+
+from __future__ import annotations
+
+import logging
+from datetime import datetime, timedelta
+from typing import Final
+
+from django.db import connections
+
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.claims import _storable
+from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
+from django_outbox.exceptions import PauseRefused
+from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
+from django_outbox.operations.pause_targets import held_topics
+from django_outbox.times import with_zone
+
+__all__ = ["active_pauses", "pause", "resume"]
+
+logger = logging.getLogger("django_outbox.pauses")
+
+#: The maximum number of characters in a name, and in the texts that say who acted and why.
+NAME_LENGTH: Final = 255
+TEXT_LENGTH: Final = 500
+_LONGEST: Final = timedelta(days=3650)
+
+
+def pause(
+    *,
+    topic: str | None = None,
+    consumer: str | None = None,
+    queue: str | None = None,
+    by: str,
+    reason: str,
+    until: datetime | timedelta | None = None,
+) -> Pause:
+    """Pause a topic, a consumer or a queue. Running processes obey within a few seconds of the commit.
+
+    Pausing something that is already paused replaces the earlier pause, including its end.
+
+    :param topic: A topic or a topic pattern, whose messages are no longer published.
+    :param consumer: The name of a consumer, whose handler is no longer called.
+    :param queue: The name of a RabbitMQ or Kafka queue, from which no consumer receives any more.
+    :param by: Who is pausing, such as a user name.
+    :param reason: Why. Other operators see it, so do not include personal data.
+    :param until: When the pause ends by itself, as a time or a duration. By default it lasts until ``resume()``.
+    :returns: The stored pause.
+    :raises TypeError: If not exactly one of ``topic``, ``consumer`` and ``queue`` is given.
+    :raises PauseRefused: If the target is unknown or cannot be paused, or another argument is invalid.
+    """
+    kind, name = _target(topic=topic, consumer=consumer, queue=queue)
+    by, reason = _text("by", by), _text("reason", reason)
+    alias = outbox_alias()
+    ends_at = _end(until, alias)
+    topics = " ".join(held_topics(kind, name, alias))
+    database, pauses = database_for(alias), Pause.objects.using(alias)
+
+    def write() -> Pause:
+        with database.atomic():
+            # The row is never changed in place, because relays recognise a changed pause by its new id.
+            new = pauses.create(
+                kind=kind, name=name, topics=topics, paused_by=by, reason=reason, ends_at=ends_at
+            )
+            _end_pauses(pauses.filter(kind=kind, name=name).exclude(pk=new.pk))
+            return pauses.get(pk=new.pk)
+
+    stored = database.retrying(write)
+    logger.warning(
+        "%s paused the %s %s%s.",
+        *(by, kind.value, name, f" until {with_zone(stored.ends_at)}" if stored.ends_at else ""),
+        extra={"event": "paused", "target": str(stored)},
+    )
+    if older := older_relays(stored):
+        logger.warning(
+            "These relays run an older version and ignore the pause: %s.",
+            ", ".join(older),
+            extra={"event": "pause_ignored", "target": str(stored)},
+        )
+    return stored
+
+
+def resume(
+    *,
+    topic: str | None = None,
+    consumer: str | None = None,
+    queue: str | None = None,
+    by: str,
+    reason: str = "",
+) -> bool:
+    """End the pause of a topic, a consumer or a queue. The waiting messages follow in their original order.
+
+    :param topic: The topic or pattern, exactly as it was paused.
+    :param consumer: The name of the consumer.
+    :param queue: The name of the queue.
+    :param by: Who is resuming, such as a user name.
+    :param reason: Why. Do not include personal data.
+    :returns: False if there was no such pause.
+    :raises TypeError: If not exactly one of ``topic``, ``consumer`` and ``queue`` is given.
+    :raises PauseRefused: If an argument is invalid.
+    """
+    kind, name = _target(topic=topic, consumer=consumer, queue=queue)
+    by, reason = _text("by", by), reason and _text("reason", reason)
+    database = database_for(outbox_alias())
+
+    def write() -> int:
+        with database.atomic():
+            return _end_pauses(Pause.objects.using(database.alias).filter(kind=kind, name=name))
+
+    if not database.retrying(write):
+        return False
+    logger.warning(
+        "%s resumed the %s %s.",
+        *(by, kind.value, name),
+        extra={"event": "resumed", "target": f"{kind.value} {name}"},
+    )
+    return True
+
+
+def active_pauses() -> list[Pause]:
+    """Return the pauses that are in force, oldest first.
+
+    Each has the attributes ``kind``, ``name``, ``paused_by``, ``reason``, ``paused_at`` and ``ends_at``.
+    """
+    return list(Pause.objects.using(outbox_alias()).active().order_by("id"))
+
+
+def older_relays(stored: Pause) -> list[str]:
+    """Return the names of the running relays that would have to obey this pause, but are too old to know it."""
+    if not stored.topics:
+        return []
+    relays = RelayProcess.objects.using(stored._state.db).without("pauses")
+    return list(relays.order_by("name").values_list("name", flat=True))
+
+
+def _end_pauses(pauses: PauseQuerySet) -> int:
+    """End these pauses, and return how many were active. Those of topics stay until a relay has cleaned up."""
+    ended = pauses.active().update(ends_at=DatabaseNow())
+    Pause.objects.using(pauses.db).filter(topics="", ends_at__lte=DatabaseNow()).delete()
+    return ended
+
+
+def _target(**given: str | None) -> tuple[PauseKind, str]:
+    named = [(kind, name) for kind, name in given.items() if name is not None]
+    if len(named) != 1 or not isinstance(named[0][1], str):
+        raise TypeError("Pass exactly one of topic=, consumer= and queue=, as a string.")
+    kind, name = named[0][0], named[0][1].strip()
+    if not name or len(name) > NAME_LENGTH or not name.isprintable():
+        raise PauseRefused(
+            "invalid", f"The {kind} must have 1 to {NAME_LENGTH} printable characters."
+        )
+    return PauseKind(kind), name
+
+
+def _text(argument: str, value: str) -> str:
+    if not isinstance(value, str) or not value.strip() or len(value) > TEXT_LENGTH:
+        raise PauseRefused(
+            "invalid", f"'{argument}' must be a text of 1 to {TEXT_LENGTH} characters."
+        )
+    return _storable(" ".join(value.split()))
+
+
+def _end(until: datetime | timedelta | None, alias: str) -> datetime | None:
+    if until is None:
+        return None
+    if not isinstance(until, datetime | timedelta):
+        raise TypeError(f"until must be a datetime or a timedelta, not {type(until).__name__}.")
+    now = read_clock(alias)
+    try:
+        length = until if isinstance(until, timedelta) else as_utc(until) - now
+    except OverflowError:
+        length = timedelta.max
+    if not timedelta(0) < length <= _LONGEST:
+        raise PauseRefused(
+            "invalid",
+            "The end of a pause must be in the future, and within ten years. Leave it out to pause"
+            " until somebody resumes.",
+        )
+    return as_parameter(now + length, connections[alias])

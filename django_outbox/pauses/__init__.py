@@ -1,0 +1,1 @@
+"""How relays and workers obey pauses. ``operations.pauses`` has the functions that pause and resume."""

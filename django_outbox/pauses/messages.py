@@ -1,0 +1,93 @@
+"""Decide which outbox messages a pause holds back, and park or restore them.
+
+A pause holds back the messages of its topics, and the later messages of their aggregates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from django.db import connections
+from django.db.models import QuerySet
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import Database, database_for
+from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.parking import SHIFT, is_parked, is_parked_time, shifted
+from django_outbox.models import OutboxMessage
+from django_outbox.pauses.state import unlocked_ids
+from django_outbox.routing import Ordering, TopicSelection
+
+#: The number of rows that are inspected in one transaction.
+CHUNK: Final = 1000
+
+
+class Row(NamedTuple):
+    """What decides whether a pending message is held back."""
+
+    due: datetime
+    """The due time, without the shift of a parked row."""
+    id: int
+    topic: str
+    aggregate: tuple[str, str]
+    was_tried: bool
+    is_parked: bool
+
+    def waits_for(self, other: Row) -> bool:
+        """Return whether this row has to be published after another row of its aggregate, as in a claim."""
+        if self.was_tried:
+            return other.was_tried and other.id < self.id
+        return other.was_tried or (other.due, other.id) < (self.due, self.id)
+
+
+def rows_of(messages: QuerySet[Any]) -> list[Row]:
+    """Load the messages without their payloads."""
+    connection = connections[messages.db]
+    columns = ("available_at", "id", "topic", "aggregate_type", "aggregate_id", "attempts")
+    rows = []
+    for stored, pk, topic, kind, identifier, attempts in messages.values_list(*columns):
+        due, parked = as_moment(stored, connection), is_parked_time(stored)
+        rows.append(Row(due - SHIFT * parked, pk, topic, (kind, identifier), attempts > 0, parked))
+    return rows
+
+
+def held_back(alias: str, rows: Sequence[Row], paused: TopicSelection) -> set[int]:
+    """Return the ids of the rows that have a paused topic, or that must wait for a row that is held back."""
+    unordered = outbox_settings().routes.topics_by_ordering(Ordering.NONE)
+    held = {row.id for row in rows if row.topic in paused}
+    ordered = [row for row in rows if row.aggregate[1] and row.topic not in unordered]
+    one_each = {row.aggregate: row.id for row in ordered if row.id not in held}
+    if not one_each:
+        return held
+    # The first row that is held back in each aggregate, among the attempted rows and among the others.
+    first: dict[tuple[tuple[str, str], bool], Row] = {}
+    if ids := database_for(alias).first_parked(list(one_each.values()), unordered):
+        others = OutboxMessage.objects.using(alias).filter(id__in=ids - {row.id for row in rows})
+        first = {(row.aggregate, row.was_tried): row for row in rows_of(others)}
+    tried = sorted((row for row in ordered if row.was_tried), key=lambda row: row.id)
+    for row in (*tried, *sorted(row for row in ordered if not row.was_tried)):
+        heads = (first.get((row.aggregate, was_tried)) for was_tried in (True, False))
+        if any(head and row.waits_for(head) for head in heads):
+            held.add(row.id)
+        elif row.id in held:
+            first[row.aggregate, row.was_tried] = row
+    return held
+
+
+def move(database: Database, ids: Collection[int], *, parks: bool) -> int:
+    """Park or restore the messages in the open transaction. Skip locked ones, and return the number of the rest."""
+    if not ids:
+        return 0
+    messages = OutboxMessage.objects.using(database.alias)
+    # The primary key alone selects the rows. With more conditions, the planner may scan the index of due rows.
+    locked = unlocked_ids(database, messages.filter(id__in=ids))
+    rows = messages.filter(id__in=locked).pending().not_leased()
+    if not locked:
+        return 0
+    due = shifted(database.alias, parks=parks)
+    if parks:
+        return rows.filter(available_at__lte=DatabaseNow()).update(available_at=due)
+    # The message gets its old due time back, but the time of the pause must not count as lateness.
+    return rows.filter(is_parked()).update(available_at=due, requeued_at=DatabaseNow())

@@ -1,0 +1,128 @@
+"""Read which topics, consumers and queues are paused."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any, Final
+
+from django.db import Error as DatabaseError
+from django.db.models import F, QuerySet
+
+from django_outbox.databases import Database, outbox_alias
+from django_outbox.databases.errors import is_unmigrated
+from django_outbox.models import Pause, PauseKind
+from django_outbox.routing import NO_TOPIC, TopicSelection
+
+logger = logging.getLogger("django_outbox.pauses")
+
+#: Seconds for which a process relies on the pauses that it has read.
+INTERVAL: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Paused:
+    """What was paused at one moment."""
+
+    topics: TopicSelection = NO_TOPIC
+    consumers: frozenset[str] = frozenset()
+    queues: frozenset[str] = frozenset()
+    topic_pauses: tuple[int, ...] = ()
+    """The ids of the pauses that may have parked rows, whether or not they have ended."""
+    ended: tuple[int, ...] = ()
+    """Those of ``topic_pauses`` that have ended. They are deleted once their rows are restored."""
+
+    @property
+    def names(self) -> list[str]:
+        """Return a description of each paused thing, for the log."""
+        return [
+            *(f"topic {pattern}" for pattern, _ in self.topics.rules),
+            *(f"consumer {name}" for name in sorted(self.consumers)),
+            *(f"queue {name}" for name in sorted(self.queues)),
+        ]
+
+
+def read_pauses(alias: str) -> Paused:
+    """Return what is paused now, with one query."""
+    rows = Pause.objects.using(alias).with_is_active().order_by("id")
+    found = list(rows.values_list("id", "kind", "name", "topics", "is_active", named=True))
+    active = [each for each in found if each.is_active]
+    return Paused(
+        TopicSelection.only(pattern for each in active for pattern in each.topics.split()),
+        frozenset(each.name for each in active if each.kind == PauseKind.CONSUMER),
+        frozenset(each.name for each in active if each.kind == PauseKind.QUEUE),
+        tuple(each.id for each in found if each.topics),
+        tuple(each.id for each in found if each.topics and not each.is_active),
+    )
+
+
+@contextmanager
+def locked_pauses(database: Database) -> Iterator[Paused]:
+    """Yield what is paused, and keep other processes from parking or restoring rows. A transaction must be open."""
+    rows = Pause.objects.using(database.alias).exclude(topics="")
+    if database.connection.features.has_select_for_update:
+        list(rows.select_for_update().order_by("id").values_list("id"))
+    elif database.vendor == "sqlite":  # It locks the database at a transaction's first write.
+        rows.filter(pk=0).update(name=F("name"))
+    yield read_pauses(database.alias)
+
+
+def unlocked_ids(database: Database, rows: QuerySet[Any]) -> list[int]:
+    """Lock and return the ids of the rows, except those that another transaction has locked."""
+    if database.connection.features.has_select_for_update_skip_locked:
+        rows = rows.select_for_update(skip_locked=True)
+    return list(rows.order_by().values_list("id", flat=True))
+
+
+class PauseWatch:
+    """Remembers what is paused, so that a loop queries the database at most once a second."""
+
+    def __init__(self, alias: str | None = None) -> None:
+        """Take the alias of the outbox's database. The default is the routers' choice."""
+        self._alias = alias
+        self._read_again_at = 0.0
+        self.paused = Paused()
+        """The result of the last reading."""
+        self.has_table = False
+        """Whether the last reading found the table. Nothing is paused before it has been migrated."""
+
+    def forget(self) -> None:
+        """Make the next call of ``current()`` query the database."""
+        self._read_again_at = 0.0
+
+    def current(self) -> Paused:
+        """Return what is paused. Database errors are raised, and the next call then tries again."""
+        if monotonic() >= self._read_again_at:
+            try:
+                self.record(read_pauses(self._alias or outbox_alias()))
+            except DatabaseError as error:
+                if not is_unmigrated(error):
+                    raise
+                self.record(Paused())
+                self.has_table = False
+        return self.paused
+
+    def current_or_last(self) -> Paused:
+        """Return what is paused, or the last result if the database is unavailable."""
+        began = monotonic()
+        try:
+            return self.current()
+        except DatabaseError:
+            # The consumers may use another database, so do not spend their time on connection timeouts.
+            now = monotonic()
+            self._read_again_at = now + max(INTERVAL, 10 * (now - began))
+            return self.paused
+
+    def record(self, paused: Paused) -> None:
+        """Remember a fresh reading, and log it if it differs from the last one."""
+        if paused != self.paused and paused.names != self.paused.names:
+            logger.info(
+                "Paused now: %s.",
+                ", ".join(paused.names) or "nothing",
+                extra={"event": "pauses_changed", "count": len(paused.names)},
+            )
+        self.paused, self.has_table = paused, True
+        self._read_again_at = monotonic() + INTERVAL

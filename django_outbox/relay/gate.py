@@ -1,0 +1,163 @@
+"""Claim outbox messages in a way that obeys the pauses of topics.
+
+Without a pause, a claim only carries a condition that makes it return nothing if a pause has appeared. During a
+pause, the relay first inspects the rows that the claim would take, parks those that are held back, and claims only
+the rest. Order depends on that step alone. Two sweeps keep the table tidy: one parks the held-back rows that no claim
+reaches, and the other restores parked rows that are no longer held back.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from math import inf
+from time import monotonic
+from typing import Final
+
+from django.db.models import Q
+
+from django_outbox.batches import Batch, Limits
+from django_outbox.databases import Database
+from django_outbox.databases.clock import as_parameter
+from django_outbox.databases.parking import SHIFT
+from django_outbox.models import OutboxMessage, Pause
+from django_outbox.pauses.deliveries import restore_deliveries
+from django_outbox.pauses.messages import CHUNK, Row, held_back, move, rows_of
+from django_outbox.pauses.state import INTERVAL, Paused, PauseWatch, locked_pauses
+from django_outbox.routing import TopicSelection
+
+_MICROSECOND: Final = timedelta(microseconds=1)
+
+
+@dataclass(slots=True)
+class _Sweep:
+    """The progress of a walk through the due rows or the parked rows, one chunk at a time."""
+
+    after: tuple[datetime, int] | None = None
+    next_at: float = 0.0
+    has_moved: bool = False
+    """Whether the current pass has parked or restored a row."""
+
+
+class PauseGate:
+    """Makes the claims of one relay."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._messages = OutboxMessage.objects.using(database.alias)
+        self.watch = PauseWatch(database.alias)
+        self._is_fresh = True
+        self._swept_for = Paused()
+        self._due, self._parked = _Sweep(), _Sweep()
+        self._inspected: tuple[int, ...] = ()
+        self.has_more = False
+        """Whether the last claim has moved rows or lost a race, so that another one is useful at once."""
+
+    @property
+    def seconds_to_look(self) -> float:
+        """Return how long an idle relay may sleep without missing the end of a pause."""
+        return INTERVAL if self.watch.paused.topic_pauses else inf
+
+    def look_again(self) -> None:
+        """Make the next claim start from the pauses and rows as they are now."""
+        self.watch.forget()
+        self._is_fresh, self._swept_for = True, Paused()
+
+    def claim(self, limits: Limits, leased_by: str) -> Batch | None:
+        """Claim a batch like ``Database.claim()``, but none of the messages that a pause holds back."""
+        self.has_more = False
+        if self._is_fresh:
+            self.watch.current()
+            self._is_fresh = False
+        if not self.watch.paused.topic_pauses:
+            guarded = replace(limits, known_pauses=() if self.watch.has_table else None)
+            batch = self._database.claim(guarded, leased_by)
+            if batch is not None or not self.watch.current().topic_pauses:
+                return batch
+        limits = replace(limits, due_since=None)
+        paused, free = self._database.retrying(lambda: self._inspect(limits))
+        self.watch.record(paused)
+        batch = None
+        if free:
+            only = replace(limits, known_pauses=paused.topic_pauses, only=free)
+            batch = self._database.claim(only, leased_by)
+            # Another relay may have taken these rows. If they are offered again, they are locked instead.
+            self.has_more |= batch is None and free != self._inspected
+        self._inspected = free
+        return batch
+
+    def _inspect(self, limits: Limits) -> tuple[Paused, tuple[int, ...]]:
+        """Park and restore some rows. Return the pauses, and the ids that may be claimed next."""
+        database = self._database
+        with database.transaction_between_claims() as cursor, locked_pauses(database) as paused:
+            database.walk_indexes(cursor)
+            if paused != self._swept_for:
+                self._swept_for, self._due, self._parked = paused, _Sweep(), _Sweep()
+            if monotonic() >= self._parked.next_at:
+                self._restore(paused)
+            if monotonic() >= self._due.next_at:
+                self._park(paused)
+            # A paused message blocks its aggregate even if another relay or broker is responsible for it.
+            wider = replace(
+                limits,
+                topics=_with(limits.topics, paused.topics),
+                reachable=_with(limits.reachable, paused.topics),
+            )
+            rows = rows_of(self._messages.filter(id__in=database.claimable_ids(wider)))
+            held = held_back(database.alias, rows, paused.topics)
+            if move(database, held, parks=True):
+                self.has_more = True
+                if (
+                    len(held) >= limits.rows
+                ):  # There may be a large backlog, for which the sweep is faster.
+                    self._due = _Sweep()
+            return paused, tuple(sorted({row.id for row in rows} - held))
+
+    def _park(self, paused: Paused) -> None:
+        rows = self._next_rows(self._due, parked=False)
+        held = held_back(self._database.alias, rows, paused.topics)
+        has_moved = move(self._database, held, parks=True) > 0
+        self._schedule(self._due, at_once=has_moved and len(rows) == CHUNK)
+
+    def _restore(self, paused: Paused) -> None:
+        database, sweep = self._database, self._parked
+        if paused.ended and restore_deliveries(database, paused.topics):
+            self.has_more = True
+            return
+        rows = self._next_rows(sweep, parked=True)
+        free = {row.id for row in rows} - held_back(database.alias, rows, paused.topics)
+        has_moved = move(database, free, parks=False) > 0
+        sweep.has_moved |= has_moved
+        if sweep.after is not None:
+            self._schedule(sweep, at_once=has_moved or bool(paused.ended))
+            return
+        # Restoring a row can free rows that this pass has already left behind.
+        self._schedule(sweep, at_once=sweep.has_moved)
+        if paused.ended and not sweep.has_moved and not (rows and paused.topics.is_nothing):
+            Pause.objects.using(database.alias).filter(id__in=paused.ended).delete()
+        sweep.has_moved = False
+
+    def _schedule(self, sweep: _Sweep, *, at_once: bool) -> None:
+        sweep.next_at = 0.0 if at_once else monotonic() + INTERVAL
+        self.has_more |= at_once
+
+    def _next_rows(self, sweep: _Sweep, *, parked: bool) -> list[Row]:
+        """Return the sweep's next chunk. After the last one, the sweep starts again."""
+        messages = self._messages.paused() if parked else self._messages.due()
+        if sweep.after is not None:
+            # The margins make an equal time match in SQLite, whose texts for it can differ in trailing zeros.
+            due, pk = sweep.after
+            low, high = (
+                as_parameter(due + each, self._database.connection)
+                for each in (-_MICROSECOND, _MICROSECOND)
+            )
+            messages = messages.filter(
+                Q(available_at__gt=high) | Q(id__gt=pk), available_at__gt=low
+            )
+        rows = rows_of(messages.order_by("available_at", "id")[:CHUNK])
+        sweep.after = (rows[-1].due + SHIFT * parked, rows[-1].id) if len(rows) == CHUNK else None
+        return rows
+
+
+def _with(selection: TopicSelection, more: TopicSelection) -> TopicSelection:
+    return TopicSelection((*more.rules, *selection.rules), selection.default)

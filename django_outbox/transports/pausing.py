@@ -1,0 +1,51 @@
+"""Apply the pauses of consumers and queues to the source of one worker."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from django_outbox.consumers.registry import Consumer
+from django_outbox.pauses.state import Paused, PauseWatch
+from django_outbox.transports.base import SkipsQueues, Source
+
+
+class SourcePauses:
+    """Tells a source which queues to skip, and the worker when it has nothing left to read."""
+
+    def __init__(self, source: Source, consumers: Sequence[Consumer]) -> None:
+        self._source, self._consumers = source, consumers
+        self._skipping = source if isinstance(source, SkipsQueues) else None
+        self._watch = PauseWatch()
+        self._paused = Paused()
+        self._stops_worker = False
+
+    def forget(self) -> None:
+        """Make the next call of ``stop_worker()`` read the pauses again."""
+        self._watch.forget()
+
+    def stop_worker(self) -> bool:
+        """Apply the current pauses, and return whether the worker must neither fetch nor handle anything."""
+        if self._source.obeys_pauses:
+            return False
+        paused = self._watch.current_or_last()
+        if paused is not self._paused:
+            before, self._paused = self._queues(self._paused), paused
+            queues = self._queues(paused)
+            if self._skipping is None:
+                self._stops_worker = bool(queues)
+            else:
+                self._stops_worker = len(queues) == len(self._source.queues)
+                if queues != before:
+                    self._skipping.skip_queues(queues)
+        return self._stops_worker
+
+    def _queues(self, paused: Paused) -> frozenset[str]:
+        """Return the source's queues that are paused or have a paused consumer."""
+        stopped = [each for each in self._consumers if each.name in paused.consumers]
+        if not self._source.queues:
+            return frozenset({self._source.name} if stopped else ())
+        return frozenset(
+            name
+            for name, queue in self._source.queues.items()
+            if queue.name in paused.queues or queue.receivers(stopped)
+        )
