@@ -18,7 +18,7 @@ PAGE = (Path(__file__).parents[2] / "docs/howto/pause.md").read_text()
 def test_the_examples_hold_a_message_back_until_both_pauses_have_ended(database, outbox_settings):
     outbox_settings(**SETTINGS)
     with isolated_registry():
-        consumer("invoice.#", name="ledger")(lambda message: book(message))  # noqa: PLW0108 - one argument
+        consumer("invoice.#", name="ledger")(lambda message: book(message))
         send(1, topic="invoice.issued")
         for line in re.findall(r"^\$ python manage.py (.+)$", PAGE, re.MULTILINE):
             assert booked() == []
