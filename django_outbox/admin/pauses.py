@@ -19,6 +19,7 @@ from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind
+from django_outbox.operations.audit import Actor
 from django_outbox.operations.diagnoses import Button
 from django_outbox.operations.pause_status import other_pauses, pause_warnings
 from django_outbox.operations.pause_targets import broker_queues
@@ -119,7 +120,7 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
         try:
             stored = pause(
                 **{given["kind"]: given["name"]},
-                by=request.user.get_username(),
+                by=Actor.of_request(request),
                 reason=given["reason"],
                 until=given["minutes"] and timedelta(minutes=given["minutes"]),
             )
@@ -148,7 +149,7 @@ def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse
     if form.is_valid():
         target: dict[str, Any] = {stored.kind: stored.name}
         audit_selection(request, str(stored), _("Resumed"), form.cleaned_data["reason"])
-        resume(**target, by=request.user.get_username(), reason=form.cleaned_data["reason"])
+        resume(**target, by=Actor.of_request(request), reason=form.cleaned_data["reason"])
         site.message_user(request, _("'%s' is resumed.") % stored.name, messages.SUCCESS)
         return HttpResponseRedirect(site.list_address())
     context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import getpass
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any, ClassVar
 
 from django.db import connections
@@ -19,6 +19,7 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import PauseKind
+from django_outbox.operations.audit import Actor
 from django_outbox.operations.pause_status import other_pauses
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.times import with_zone
@@ -53,7 +54,7 @@ class PauseCommand(OutboxCommand):
             "--by",
             type=not_empty,
             metavar="NAME",
-            help="Who is doing this. The default is the operating system's user.",
+            help="Who is doing this. The default is the operating system's user and host.",
         )
         parser.add_argument(
             "--database", choices=list(connections), help="The alias of the outbox's database."
@@ -64,9 +65,10 @@ class PauseCommand(OutboxCommand):
         target = {kind: options[kind] for kind in PauseKind.values if options[kind] is not None}
         given = options["database"]
         with outbox_errors_in_words(), serving(given) if given else nullcontext():
-            self.run(target, options["by"] or _system_user(), options)
+            actor = Actor.of_command()
+            self.run(target, replace(actor, name=options["by"] or actor.name), options)
 
-    def run(self, target: dict[str, str], by: str, options: dict[str, Any]) -> None:
+    def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
         """Do the command's work. ``target`` has at most one entry, the keyword argument that names it."""
         raise NotImplementedError
 
@@ -76,10 +78,3 @@ class PauseCommand(OutboxCommand):
             end = f" until {with_zone(each.ends_at)}" if each.ends_at else ""
             yield f"{each}  since {with_zone(each.paused_at)}{end}  {each.paused_by}: {each.reason}"
         yield from (each.summary for each in other_pauses())
-
-
-def _system_user() -> str:
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):  # A container's user may have no name.
-        return "command line"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -13,6 +14,7 @@ from django_outbox.databases.claims import _storable
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
+from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.pause_targets import held_topics
 from django_outbox.times import with_zone
 
@@ -31,7 +33,7 @@ def pause(
     topic: str | None = None,
     consumer: str | None = None,
     queue: str | None = None,
-    by: str,
+    by: str | Actor,
     reason: str,
     until: datetime | timedelta | None = None,
 ) -> Pause:
@@ -50,7 +52,7 @@ def pause(
     :raises PauseRefused: If the target is unknown or cannot be paused, or another argument is invalid.
     """
     kind, name = _target(topic=topic, consumer=consumer, queue=queue)
-    by, reason = _text("by", by), _text("reason", reason)
+    actor, reason = _actor(by), _text("reason", reason)
     alias = outbox_alias()
     ends_at = _end(until, alias)
     topics = " ".join(held_topics(kind, name, alias))
@@ -60,15 +62,27 @@ def pause(
         with database.atomic():
             # The row is never changed in place, because relays recognise a changed pause by its new id.
             new = pauses.create(
-                kind=kind, name=name, topics=topics, paused_by=by, reason=reason, ends_at=ends_at
+                kind=kind,
+                name=name,
+                topics=topics,
+                paused_by=actor.name,
+                reason=reason,
+                ends_at=ends_at,
             )
             _end_pauses(pauses.filter(kind=kind, name=name).exclude(pk=new.pk))
             return pauses.get(pk=new.pk)
 
-    stored = database.retrying(write)
+    with audited("pause", f"{kind.value} {name}", by=actor, reason=reason) as entry:
+        stored = database.retrying(write)
+        entry.count = 1
     logger.warning(
         "%s paused the %s %s%s.",
-        *(by, kind.value, name, f" until {with_zone(stored.ends_at)}" if stored.ends_at else ""),
+        *(
+            actor.name,
+            kind.value,
+            name,
+            f" until {with_zone(stored.ends_at)}" if stored.ends_at else "",
+        ),
         extra={"event": "paused", "target": str(stored)},
     )
     if older := older_relays(stored):
@@ -85,7 +99,7 @@ def resume(
     topic: str | None = None,
     consumer: str | None = None,
     queue: str | None = None,
-    by: str,
+    by: str | Actor,
     reason: str = "",
 ) -> bool:
     """End the pause of a topic, a consumer or a queue. The waiting messages follow in their original order.
@@ -100,18 +114,20 @@ def resume(
     :raises PauseRefused: If an argument is invalid.
     """
     kind, name = _target(topic=topic, consumer=consumer, queue=queue)
-    by, reason = _text("by", by), reason and _text("reason", reason)
+    actor, reason = _actor(by), reason and _text("reason", reason)
     database = database_for(outbox_alias())
 
     def write() -> int:
         with database.atomic():
             return _end_pauses(Pause.objects.using(database.alias).filter(kind=kind, name=name))
 
-    if not database.retrying(write):
+    with audited("resume", f"{kind.value} {name}", by=actor, reason=reason) as entry:
+        entry.count = ended = database.retrying(write)
+    if not ended:
         return False
     logger.warning(
         "%s resumed the %s %s.",
-        *(by, kind.value, name),
+        *(actor.name, kind.value, name),
         extra={"event": "resumed", "target": f"{kind.value} {name}"},
     )
     return True
@@ -150,6 +166,11 @@ def _target(**given: str | None) -> tuple[PauseKind, str]:
             "invalid", f"The {kind} must have 1 to {NAME_LENGTH} printable characters."
         )
     return PauseKind(kind), name
+
+
+def _actor(by: str | Actor) -> Actor:
+    actor = by if isinstance(by, Actor) else Actor(by)
+    return replace(actor, name=_text("by", actor.name))
 
 
 def _text(argument: str, value: str) -> str:

@@ -116,7 +116,6 @@ def _of_flow(stats: Stats) -> Iterator[Gauge]:
     yield gauge("backlog", "Messages that wait to be handled.", lambda row: _number(row.backlog))
     yield gauge("retrying", "Messages that wait for a retry.", lambda row: _number(row.retrying))
     yield gauge("dead", "Messages that are no longer retried.", lambda row: _number(row.dead))
-    yield gauge("paused", "1 if it is paused, otherwise 0.", lambda row: int(bool(row.paused)))
     yield gauge("attached", "Consumers that are connected.", lambda row: row.attached)
     yield gauge(
         "oldest_seconds",

@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.management.pausing import PauseCommand
+from django_outbox.operations.audit import Actor
 from django_outbox.operations.pause_status import pause_warnings
 from django_outbox.operations.pauses import pause
 from django_outbox.times import duration, moment_or_age, with_zone
@@ -38,7 +39,7 @@ class Command(PauseCommand):
             help="Resume automatically at this time, such as 2030-01-31T08:00.",
         )
 
-    def run(self, target: dict[str, str], by: str, options: dict[str, Any]) -> None:
+    def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
         """Pause the target, and warn of processes that will not obey."""
         until = options["until"] if options["for"] is None else options["for"]
         if not target:

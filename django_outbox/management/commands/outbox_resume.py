@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.management.pausing import PauseCommand
+from django_outbox.operations.audit import Actor
 from django_outbox.operations.pauses import resume
 
 
@@ -18,7 +19,7 @@ class Command(PauseCommand):
     )
     verb = "Resume"
 
-    def run(self, target: dict[str, str], by: str, options: dict[str, Any]) -> None:
+    def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
         """Resume the target, and list the pauses that remain, because they may cover the same messages."""
         if not target:
             raise CommandError("Say what to resume, with --topic, --consumer or --queue.")

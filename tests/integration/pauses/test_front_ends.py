@@ -12,7 +12,7 @@ from django.urls import reverse
 
 from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.exceptions import PauseRefused
-from django_outbox.models import OutboxMessage, Pause, RelayProcess
+from django_outbox.models import AuditEntry, OutboxMessage, Pause, RelayProcess
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.pauses import active_pauses, pause
 from django_outbox.operations.status import collect_status
@@ -94,8 +94,13 @@ def test_the_commands_pause_list_and_resume():
     [shown] = json.loads(command("outbox_stats", "--json")[0])["pauses"]
     assert (shown["kind"], shown["name"], shown["reason"]) == ("topic", "order.#", "new prices")
     assert "order.#" in command("outbox_resume", "--topic", "order.placed")[0]
-    command("outbox_resume", "--topic", "order.#")
+    command("outbox_resume", "--topic", "order.#", "--by", "bob")
     assert active_pauses() == []
+    assert list(AuditEntry.objects.order_by("id").values_list("action", "actor", "count")) == [
+        ("pause", stored.paused_by, 1),
+        ("resume", stored.paused_by, 0),
+        ("resume", "bob", 1),
+    ]
 
 
 def test_an_older_relay_is_reported():
