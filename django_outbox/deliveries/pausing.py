@@ -44,7 +44,8 @@ class DeliveryGate:
             return False
 
         def restore() -> int:
-            with database.transaction(), locked_pauses(database) as paused:
+            with database.transaction() as cursor, locked_pauses(database) as paused:
+                database.walk_indexes(cursor)
                 return restore_deliveries(database, paused.topics)
 
         if database.retrying(restore):

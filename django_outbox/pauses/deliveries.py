@@ -10,11 +10,10 @@ from collections.abc import Collection
 from django.db.models import Q
 
 from django_outbox.databases import Database
-from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.models import Delivery, DeliveryQuerySet, DeliveryStatus
 from django_outbox.pauses.messages import CHUNK
-from django_outbox.pauses.state import locked_pauses, unlocked_ids
+from django_outbox.pauses.state import is_movable, lock_matching, locked_pauses
 from django_outbox.routing import TopicSelection, pattern_regex
 
 
@@ -25,16 +24,14 @@ def parked_deliveries(alias: str) -> DeliveryQuerySet:
 
 def park_deliveries(database: Database, lane: Q) -> int:
     """Park the deliveries of paused topics among the first due ones of a lane. Return their number."""
-    pending = Delivery.objects.using(database.alias).filter(status=DeliveryStatus.PENDING)
-    is_free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
-    due = pending.filter(lane, is_free, available_at__lte=DatabaseNow())
+    due = Delivery.objects.using(database.alias).filter(lane, is_movable(parks=True))
 
     def park() -> int:
         with database.transaction() as cursor, locked_pauses(database) as paused:
             database.walk_indexes(cursor)
             first = due.order_by("available_at", "id").values_list("id", "topic")[:CHUNK]
             ids = [pk for pk, topic in first if topic in paused.topics]
-            return _move(database, ids, is_free & Q(available_at__lte=DatabaseNow()), parks=True)
+            return _move(database, ids, parks=True)
 
     return database.retrying(park)
 
@@ -47,15 +44,11 @@ def restore_deliveries(database: Database, paused: TopicSelection) -> int:
     for pattern, _ in paused.rules:
         rows = rows.exclude(topic__regex=pattern_regex(pattern))
     rows = rows.order_by("destination_id", "queue", "niceness", "available_at")
-    return _move(
-        database, list(rows.values_list("id", flat=True)[:CHUNK]), is_parked(), parks=False
-    )
+    return _move(database, list(rows.values_list("id", flat=True)[:CHUNK]), parks=False)
 
 
-def _move(database: Database, ids: Collection[int], condition: Q, *, parks: bool) -> int:
-    deliveries = Delivery.objects.using(database.alias)
-    locked = unlocked_ids(database, deliveries.filter(id__in=ids)) if ids else []
-    if not locked:
+def _move(database: Database, ids: Collection[int], *, parks: bool) -> int:
+    if not ids:
         return 0
-    rows = deliveries.filter(condition, id__in=locked, status=DeliveryStatus.PENDING)
+    rows = lock_matching(Delivery.objects.using(database.alias), ids, is_movable(parks=parks))
     return rows.update(available_at=shifted(database.alias, parks=parks))

@@ -15,9 +15,9 @@ from django.db.models import QuerySet
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for
 from django_outbox.databases.clock import DatabaseNow, as_moment
-from django_outbox.databases.parking import SHIFT, is_parked, is_parked_time, shifted
+from django_outbox.databases.parking import SHIFT, is_parked_time, shifted
 from django_outbox.models import OutboxMessage
-from django_outbox.pauses.state import unlocked_ids
+from django_outbox.pauses.state import is_movable, lock_matching
 from django_outbox.routing import Ordering, TopicSelection
 
 #: The number of rows that are inspected in one transaction.
@@ -81,13 +81,7 @@ def move(database: Database, ids: Collection[int], *, parks: bool) -> int:
     if not ids:
         return 0
     messages = OutboxMessage.objects.using(database.alias)
-    # The primary key alone selects the rows. With more conditions, the planner may scan the index of due rows.
-    locked = unlocked_ids(database, messages.filter(id__in=ids))
-    rows = messages.filter(id__in=locked).pending().not_leased()
-    if not locked:
-        return 0
-    due = shifted(database.alias, parks=parks)
-    if parks:
-        return rows.filter(available_at__lte=DatabaseNow()).update(available_at=due)
-    # The message gets its old due time back, but the time of the pause must not count as lateness.
-    return rows.filter(is_parked()).update(available_at=due, requeued_at=DatabaseNow())
+    rows = lock_matching(messages, ids, is_movable(parks=parks))
+    # A restored message gets its old due time back, but the time of the pause must not count as lateness.
+    more = {} if parks else {"requeued_at": DatabaseNow()}
+    return rows.update(available_at=shifted(database.alias, parks=parks), **more)

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
-from django.db.models import F, QuerySet
+from django.db import connections
+from django.db.models import BooleanField, Case, F, Q, QuerySet, When
 
 from django_outbox.databases import Database, outbox_alias
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import is_unmigrated
+from django_outbox.databases.parking import is_parked
 from django_outbox.models import Pause, PauseKind
 from django_outbox.routing import NO_TOPIC, TopicSelection
 
@@ -70,11 +73,23 @@ def locked_pauses(database: Database) -> Iterator[Paused]:
     yield read_pauses(database.alias)
 
 
-def unlocked_ids(database: Database, rows: QuerySet[Any]) -> list[int]:
-    """Lock and return the ids of the rows, except those that another transaction has locked."""
-    if database.connection.features.has_select_for_update_skip_locked:
-        rows = rows.select_for_update(skip_locked=True)
-    return list(rows.order_by().values_list("id", flat=True))
+def lock_matching(rows: QuerySet[Any], ids: Collection[int], condition: Q) -> QuerySet[Any]:
+    """Lock the rows with these ids and return those that match. Rows that others have locked are left out."""
+    # The condition is only a column here. In a WHERE clause, it could make the planner scan the whole backlog.
+    matches = Case(When(condition, then=True), default=False, output_field=BooleanField())
+    found = rows.filter(id__in=ids).annotate(matches=matches).order_by()
+    if connections[rows.db].features.has_select_for_update_skip_locked:
+        found = found.select_for_update(skip_locked=True)
+    return rows.filter(
+        id__in=[pk for pk, is_match in found.values_list("id", "matches") if is_match]
+    )
+
+
+def is_movable(*, parks: bool) -> Q:
+    """Return a filter for the messages or deliveries that can be parked or, if ``parks`` is false, restored."""
+    is_free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
+    is_due = Q(is_free, available_at__lte=DatabaseNow())
+    return Q(is_due if parks else is_parked(), status="pending")
 
 
 class PauseWatch:
