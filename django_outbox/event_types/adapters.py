@@ -25,7 +25,8 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django_outbox.event_types.schemas import Schema, escape_step
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields, mark_meant_by
 
-#: A temporary keyword that identifies pydantic secrets while the schema is generated.
+#: A temporary JSON Schema keyword that flags fields such as pydantic's ``SecretStr`` during schema
+#: generation, so that they can then be annotated as personal.
 _MARKER = "x-django-outbox-secret"
 
 _IsProtected = Callable[[str], bool]
@@ -50,9 +51,10 @@ EventInstance: TypeAlias = _PydanticModel | _MsgspecStruct | _Dataclass
 
 
 class UnreadablePayload(ValueError):
-    """Raised if an event type's class rejects a payload.
+    """Raised if a payload cannot be converted to an instance of its event type's class.
 
-    ``field`` may be a dictionary key from the payload, so it can contain personal data.
+    ``field`` names the part of the payload that was rejected, and is empty if that is unknown. It
+    may be a dictionary key from the payload, so it can contain personal data.
     """
 
     def __init__(self, field: str) -> None:
@@ -89,8 +91,9 @@ def has_schema(definition: type[Any]) -> bool:
 def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> Any:
     """Convert a pydantic model, msgspec Struct or dataclass instance to JSON-compatible objects.
 
-    Any other payload is returned unchanged. The real value of a pydantic secret is written, but
-    only if ``is_protected`` returns true for its field.
+    Any other payload is returned unchanged. A pydantic secret, such as a ``SecretStr``, is written
+    with its real value. That is an error unless ``is_protected(pointer)`` confirms that the field
+    is encrypted or forbidden.
 
     :raises ValueError: If the payload cannot be serialised. The error names the field, but never
         includes its value.
@@ -145,7 +148,10 @@ def _reading_library(kind: Any) -> _Library:
 
 
 def part_reader(kind: Any) -> Callable[[Any, str], Any]:
-    """Return a function that converts JSON text to a given type, as it would inside this class."""
+    """Return a function ``read(type, json_text)`` that parses one part of this class's payload.
+
+    The function uses the library, pydantic or msgspec, that reads the class as a whole.
+    """
     return _reading_library(kind).read
 
 
@@ -185,10 +191,10 @@ def _classes_within(kind: Any, seen: set[Any]) -> Iterator[type[Any]]:
 
 @cache
 def field_values(root: Any) -> Callable[[Any], list[Any]]:
-    """Return a function that lists the field values of an object inside a payload.
+    """Return a function that lists the field values of an object, to estimate a payload's size.
 
-    ``root`` is the payload's class. The function omits every value that serialisation might change,
-    so its result can be used to compute a lower bound of the payload's size.
+    ``root`` is the payload's class, and the object is the payload or one nested in it. Values that
+    serialisation might omit or change are left out, so that the estimate is never too high.
     """
     declared: set[type[Any]] = set()
     with suppress(NameError, TypeError):  # A class with a schema may have unresolvable type hints.
@@ -204,7 +210,7 @@ def field_values(root: Any) -> Callable[[Any], list[Any]]:
 
 
 def _plain_fields(kind: type[Any]) -> tuple[str, ...]:
-    """Return the fields that are always serialised and that have no custom serializer."""
+    """Return the names of the fields that are always serialised, with no custom serializer."""
     if not (_is_pydantic(kind) or _is_msgspec(kind) or dataclasses.is_dataclass(kind)):
         return ()
     decorators = getattr(kind, "__pydantic_decorators__", None)
@@ -227,7 +233,7 @@ def _plain_fields(kind: type[Any]) -> tuple[str, ...]:
 def _changes_writing(annotation: Any) -> bool:
     if isinstance(annotation, type):
         return hasattr(annotation, "__get_pydantic_core_schema__") and not _is_pydantic(annotation)
-    # Reading a deprecated field would warn.
+    # Deprecated fields count too, because reading their values would emit a warning.
     return not type(annotation).__name__.endswith("Validator") and any(
         getattr(annotation, name, None)
         for name in ("exclude", "exclude_if", "deprecated", "__get_pydantic_core_schema__")
@@ -254,7 +260,11 @@ def _writer(kind: Any) -> Callable[[Any, _IsProtected], Any] | None:
 
 
 def _read(definition: Any) -> tuple[_Library, Schema]:
-    """Return the first library that supports the class and its annotations, and the JSON Schema."""
+    """Choose pydantic or msgspec for the class, and return that library and the JSON Schema.
+
+    The first library that can describe the class without losing an x-gdpr annotation is chosen.
+    Raise ``ValueError`` if there is none.
+    """
     reasons = []
     for library in _libraries(definition):
         try:
@@ -322,7 +332,7 @@ class _Msgspec:
                 unfit = type(found.key_type).__name__.removesuffix("Type")
                 raise TypeError(f"a dictionary key cannot be of type {unfit}")
             if name == "EnumType" and issubclass(found.cls, enum.Flag):
-                # A flag's value may combine several of its members.
+                # A Flag value may combine several enum members, so allow any integer.
                 for each in document["$defs"].values():
                     if each.get("title") == found.cls.__name__ and each.pop("enum", None):
                         each["type"] = "integer"
@@ -345,7 +355,8 @@ class _Msgspec:
             return msgspec.json.decode(text, type=kind)
         except msgspec.DecodeError as error:
             path = re.search(r"`\$\.(\w+)[^`]*`$", str(error))
-        # Raised outside of the handler, because the library's error may quote the value.
+        # Raise outside the except block, so that the library's error, which may quote the value, is
+        # not chained.
         raise UnreadablePayload(path[1] if path else "")
 
 
@@ -383,7 +394,7 @@ class _Pydantic:
     how_to_mark = 'pydantic.Field(json_schema_extra={"x-gdpr-sensitive": True})'
 
     def schema(self, kind: Any) -> Schema:
-        """Return the schema, in which fields with a secret type are marked as personal."""
+        """Return the JSON Schema, with ``SecretStr`` and similar fields annotated as personal."""
         from pydantic import TypeAdapter
 
         make = kind.model_json_schema if _is_pydantic(kind) else TypeAdapter(kind).json_schema
@@ -410,7 +421,8 @@ class _Pydantic:
             return _type_adapter(kind).validate_json(text)
         except ValidationError as error:
             path = error.errors()[0]["loc"]
-        # Raised outside of the handler, because the library's error quotes the value.
+        # Raise outside the except block, so that pydantic's error, which quotes the value, is not
+        # chained.
         raise UnreadablePayload(str(path[0]) if path else "")
 
 
@@ -441,7 +453,7 @@ def _secret_finder() -> type[Any]:
             return {"type": "integer"} if is_flag else super().enum_schema(schema)
 
         def dict_schema(self, schema: Any) -> Any:
-            """Describe keys as strings, even if they come from an enum of numbers."""
+            """Return the schema of a dictionary, with numeric enum keys listed as JSON strings."""
             made = super().dict_schema(schema)
             names = made.get("propertyNames", {})
             if "$ref" in names:
@@ -472,7 +484,7 @@ def _mark_secrets(schema: Any, pointer: str) -> None:
 
 
 class _SecretWriter:
-    """A serialiser that works like pydantic's, except that it writes the values of secrets."""
+    """A serialiser like pydantic's that writes the real value of a ``SecretStr``, not asterisks."""
 
     def __init__(self, is_protected: _IsProtected, bytes_as: Any) -> None:
         self._is_protected = is_protected
@@ -502,7 +514,11 @@ class _SecretWriter:
         return self._reveal(shown, clear, pointer)
 
     def _reveal(self, shown: Any, clear: Any, pointer: str) -> Any:
-        """Return ``shown`` with each masked secret replaced by its value from ``clear``."""
+        """Put the real values of secrets into pydantic's JSON output, and return that output.
+
+        ``shown`` is the value dumped in JSON mode, in which secrets are asterisks. ``clear`` is the
+        same value dumped in Python mode, which still has the secret objects.
+        """
         __traceback_hide__ = True
         if _is_secret(clear):
             value = clear.get_secret_value()
@@ -566,9 +582,10 @@ def _type_adapter(kind: Any) -> Any:
 
 # Detection of values that pydantic can serialise but cannot read back.
 
-#: The types of pydantic core schema nodes in which a custom validator reads the value.
+#: The types of pydantic core schema nodes that have a custom validator. They are not checked,
+#: because the validator decides what can be read.
 _READ_BY_FUNCTION = frozenset({"function-before", "function-plain", "function-wrap"})
-#: The types of nodes whose values are not strings and so cannot be keys of a JSON object.
+#: The types of pydantic core schema nodes that cannot be written as the key of a JSON object.
 _NOT_KEY_TYPES = frozenset(
     {
         *("call", "dataclass", "dict", "frozenset", "list", "model", "named-tuple", "none", "set"),
@@ -663,8 +680,10 @@ def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -
 
 
 def unprotected_member(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
-    """Return the path of a field that would be sent in plaintext despite its x-gdpr annotation.
+    """Return the path of a field that the payload's class marks but the topic does not protect.
 
+    ``kind`` is the class, and ``tree`` is the serialised payload. Such a field has an x-gdpr
+    annotation in the class, but would be sent in plaintext because the topic's schema has none.
     Return an empty string if there is no such field.
     """
     __traceback_hide__ = True
@@ -736,10 +755,10 @@ def _marked_members(kind: type[Any]) -> dict[str, Any]:
 
 
 def _marks_in(annotations: Iterable[Any]) -> Iterator[tuple[str, bool]]:
-    """Yield a pair for each x-gdpr keyword in these annotations.
+    """Yield ``(library, is_enabled)`` for each x-gdpr keyword in these type annotations.
 
-    The pair holds the name of the library that copies the keyword into a schema, and whether the
-    keyword's value is anything other than False.
+    ``library`` names the library that would copy the keyword into a JSON Schema, and is empty if
+    none would. ``is_enabled`` is true unless the keyword's value is False.
     """
     for annotation in annotations:
         for carrier, keywords in _keywords_of(annotation):
@@ -749,10 +768,10 @@ def _marks_in(annotations: Iterable[Any]) -> Iterator[tuple[str, bool]]:
 
 
 def _keywords_of(annotation: Any) -> Iterator[tuple[str, Mapping[Any, Any]]]:
-    """Yield the parts of an annotation that may be intended as schema keywords.
+    """Yield ``(library, keywords)`` for the JSON Schema keywords that a type annotation holds.
 
-    Each part is paired with the name of the library that copies it into a schema. The name is empty
-    if no library does.
+    ``library`` names the library that copies these keywords into a schema. It is empty if they only
+    look like schema keywords, and no library copies them.
     """
     if isinstance(annotation, str) and annotation[:1] in "xX":
         yield "", {annotation: True}
@@ -817,7 +836,8 @@ def _parts(kind: Any, aliases: set[int]) -> Iterator[Any]:
         yield from _parts(below, aliases)
 
 
-#: Attributes that identify a TypedDict (also of typing_extensions), a NamedTuple and an attrs class.
+#: Attributes that identify a TypedDict (also one from typing_extensions), a NamedTuple and an attrs
+#: class.
 _TRAITS = ("__total__", "_field_defaults", "__attrs_attrs__")
 
 

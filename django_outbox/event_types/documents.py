@@ -16,7 +16,7 @@ from django_outbox.event_types.sensitive_fields import ANCHORS, REFERENCES, Mark
 
 _JSON_SCHEMA = "application/schema+json;version=draft-2020-12"
 
-#: The CloudEvents attributes and extensions that are sent as headers (see
+#: The JSON Schema of a message's headers, which are CloudEvents attributes and extensions (see
 #: docs/reference/wire-format.md).
 _HEADERS: Mapping[str, Any] = {
     "type": "object",
@@ -167,7 +167,7 @@ Snapshot = Mapping[str, Mapping[str, Any]]
 
 
 def snapshot(event_types: list[EventType]) -> dict[str, dict[str, Any]]:
-    """Return the schemas by topic and version, as JSON data to keep in version control."""
+    """Return a snapshot of the schemas, ``{topic: {version: schema}}``, to detect later changes."""
     taken: dict[str, dict[str, Any]] = {}
     for event_type in event_types:
         taken.setdefault(event_type.topic, {})[str(event_type.version)] = dict(event_type.schema)
@@ -175,7 +175,7 @@ def snapshot(event_types: list[EventType]) -> dict[str, dict[str, Any]]:
 
 
 def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
-    """Return the changes between two snapshots that break producers, consumers or messages."""
+    """Compare two snapshots of the schemas, and describe each change that is not compatible."""
     found: list[str] = []
     for topic, versions in sorted(old.items()):
         for version, schema in sorted(versions.items()):
@@ -192,10 +192,10 @@ def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
 
 
 def incompatibilities(copies: Snapshot, published: Snapshot) -> list[str]:
-    """Return the incompatibilities between another service's schemas and the local copies.
+    """Describe how the schemas that another service has published differ from our copies.
 
-    Topics that appear in only one of the snapshots are ignored, because each service also has
-    topics of its own.
+    Only differences that can break a consumer are listed. Topics that appear in only one of the
+    snapshots are ignored, because each service also has topics of its own.
     """
     found: list[str] = []
     for topic in sorted(copies.keys() & published.keys()):

@@ -1,8 +1,9 @@
 """Build an instance of an event type's class from a payload that has ``Erased`` fields.
 
-pydantic and msgspec would reject the marker, because it is not a valid date or e-mail address. The
-objects that contain a marker are therefore assembled here, without running their validators.
-Every part of the payload that contains no marker is still converted by the class's own library.
+``Erased`` is the marker that replaces the personal fields of an erased person. pydantic and msgspec
+would reject it, because it is not a valid date or e-mail address, for example. The objects that
+contain a marker are therefore assembled here, without running their validators. Every part of the
+payload that contains no marker is still converted by the class's own library.
 """
 
 from __future__ import annotations
@@ -30,12 +31,15 @@ class _Field(NamedTuple):
     #: The field's name in JSON.
     written: str
     declared: Any
-    #: Returns the default value. None if the field is required.
+    #: A function that returns the field's default value, or None if the field has no default.
     default: Callable[[], Any] | None
 
 
 def instance_with_erased(kind: Any, payload: Any) -> Any:
-    """Return the payload as an instance of the class, or raise ``UnreadablePayload``."""
+    """Convert a payload that contains ``Erased`` values to an instance of the class ``kind``.
+
+    Raise ``UnreadablePayload`` if the rest of the payload does not fit the class.
+    """
     __traceback_hide__ = True
     return _Builder(part_reader(kind)).build(kind, payload)
 
@@ -45,7 +49,7 @@ class _Builder:
         self._read = read
 
     def build(self, declared: Any, value: Any) -> Any:
-        """Convert a value of the payload to its declared type, and keep the markers in it."""
+        """Convert a part of the payload to its declared type, leaving ``Erased`` values unchanged."""
         __traceback_hide__ = True
         if isinstance(value, Erased):
             return value
@@ -102,7 +106,7 @@ class _Builder:
 
 
 def _bare(declared: Any) -> Any:
-    """Return the type without annotations, qualifiers and aliases."""
+    """Return the type inside ``Annotated``, ``Required``, a type alias or a similar wrapper."""
     while True:
         origin = get_origin(declared)
         if origin is Annotated or getattr(origin, "__name__", None) in _QUALIFIERS:
@@ -116,7 +120,10 @@ def _bare(declared: Any) -> Any:
 
 
 def _by_written_name(kind: Any, fields: list[_Field], value: Any) -> Mapping[str, Any]:
-    """Return the values of an object's fields, which JSON may hold in an array."""
+    """Return an object's field values, keyed by the names that the fields have in JSON.
+
+    A named tuple or an array-like msgspec Struct arrives as a JSON array, and is converted.
+    """
     __traceback_hide__ = True
     config = getattr(kind, "__struct_config__", None)
     names = [each.written for each in fields]
@@ -194,7 +201,11 @@ def _assembled(kind: Any, values: dict[str, Any]) -> Any:
 
 @cache
 def _without_post_init(kind: Any) -> Any:
-    """Return a subclass of a msgspec Struct, because only its constructor can create one."""
+    """Return a variant of a msgspec Struct class whose ``__post_init__()`` does nothing.
+
+    That method might reject ``Erased`` values, and a Struct cannot be created without calling its
+    constructor. A class that has no such method is returned unchanged.
+    """
     if not hasattr(kind, "__post_init__"):
         return kind
     body = {"__post_init__": lambda self: None, "__module__": kind.__module__}

@@ -23,7 +23,7 @@ _FIELDS = tuple(each.name for each in fields(Message))
 
 
 class UnhandledSchemaVersion(UnknownSchemaVersion):
-    """Raised if none of a consumer's classes is registered for a message's topic and version."""
+    """Raised if a message has a schema version that none of the consumer's event classes reads."""
 
     def __init__(self, message: Message, classes: Sequence[type[Any]]) -> None:
         MalformedMessage.__init__(

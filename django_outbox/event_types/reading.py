@@ -49,20 +49,26 @@ from django_outbox.messages import Message, json_fault, read_json
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
 #: A dummy value that has the form of an encrypted field.
 _ANY_SEALED = wrap("x.x.x.x.x")
-#: The functions that read messages which are not events, by the first word of their topics.
+#: Functions that decrypt messages which have no event type, such as e-mails. The key is the part of
+#: the topic before the first dot.
 _readers: dict[str, Callable[[Message], Message]] = {}
 
 
 def register_reader(first_word: str, reader: Callable[[Message], Message]) -> None:
-    """Let ``reader`` decrypt the messages whose topic starts with this word, instead of an event type."""
+    """Register the function that decrypts received messages of a kind that has no event type.
+
+    ``read_message()`` calls ``reader`` if the part of the topic before the first dot is
+    ``first_word``.
+    """
     _readers[first_word] = reader
 
 
 def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     """Return the message with its payload validated, decrypted and upcast.
 
-    If the topic has no event type, the payload is unchanged, except that fields encrypted by
-    another service are decrypted if possible.
+    If ``open_sealed`` is false, encrypted fields stay encrypted. If the topic has no event type,
+    the payload is unchanged, except that fields encrypted by another service are decrypted if
+    possible.
 
     :raises UnknownSchemaVersion: If this service cannot read the message's schema version.
     :raises InvalidReceivedPayload: If the payload fails validation or can never be decrypted.
@@ -102,7 +108,7 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
 
 
 def _read_undescribed(message: Message) -> Message:
-    """Read a message whose topic has no event type.
+    """Decrypt what can be decrypted in a message whose topic has no registered event type.
 
     Fields that another service encrypted are recognised by their ``$jwe`` wrapper. They are
     decrypted only with a key that was exported for this topic. This service's own keyring is not
@@ -147,7 +153,10 @@ class PartlySealedMessage(Message):
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class ErasedMessage(Message):
-    """A message about an erased person. Its personal fields are ``null`` in ``body``."""
+    """A received message about an erased person.
+
+    Its personal fields are ``null`` in ``body``, and ``Erased`` in ``payload``.
+    """
 
     erased: tuple[str, ...]
     """The JSON pointers of the erased fields."""
@@ -180,9 +189,10 @@ def _mark_erased(event_type: EventType | None, payload: Any) -> None:
 
 
 def _outlived_its_subject(received: EventType, payload: Any) -> bool:
-    """Return whether the payload is encrypted with the topic's key, but names an erased person.
+    """Return whether the payload is about an erased person, although it can still be decrypted.
 
-    An erasure cannot rewrite the copies of such an event that wait in a broker.
+    This happens if the event is encrypted with the topic's key instead of the person's own key,
+    because an erasure cannot rewrite the copies that wait in a broker.
     """
     __traceback_hide__ = True
     subject = subject_in(received, payload)

@@ -34,8 +34,8 @@ SEALED_MEMBER: Schema = {
     "required": ["$jwe"],
     "additionalProperties": False,
 }
-#: The values that a stored message may contain instead of an encrypted pydantic secret: pydantic's
-#: mask, an empty string, or None.
+#: The plaintext values that are accepted in a stored message where an encrypted ``SecretStr`` is
+#: expected: pydantic's asterisks, an empty string, or None. They reveal nothing.
 UNSEALED_SECRETS = ("**********", "", None)
 _SEALED_SECRET: Schema = {"anyOf": [SEALED_MEMBER, {"enum": list(UNSEALED_SECRETS)}]}
 
@@ -54,7 +54,7 @@ class InvalidEventType(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class EventType:
-    """One version of a topic, with its compiled schemas."""
+    """A registered event type: one version of a topic, with its class and payload validators."""
 
     topic: str
     version: int
@@ -74,7 +74,7 @@ class EventType:
     sequence: str = ""
     """The JSON pointer of the field that contains the aggregate's sequence, or an empty string."""
     subject: TopicSubject | None = None
-    """Where the payload names the person whom its personal fields belong to, or None."""
+    """The ``subject=`` option, which says which payload field identifies the person, or None."""
 
     @property
     def has_personal(self) -> bool:
@@ -186,7 +186,7 @@ def all_event_types() -> list[EventType]:
 
 
 def forget_event_type(topic: str, version: int) -> None:
-    """Unregister an event type. This is for tests that register their own event types."""
+    """Unregister an event type. It is meant for tests that register their own event types."""
     _registered.pop((topic, version), None)
     topic_subjects.pop((topic, version), None)
     _event_types_of.cache_clear()
@@ -371,7 +371,7 @@ def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tup
 
 
 def forget_upcaster(topic: str, version: int) -> None:
-    """Unregister an upcaster. This is for tests that register their own upcasters."""
+    """Unregister an upcaster. It is meant for tests that register their own upcasters."""
     _upcasters.pop((topic, version), None)
 
 

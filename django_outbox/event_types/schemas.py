@@ -26,8 +26,8 @@ Schema = Mapping[str, Any]
 _LISTED = 5
 #: The maximum number of characters of a schema value to show in an error.
 _SHOWN = 200
-#: The details of a validation error that come from the schema. All other details may contain
-#: payload data.
+#: The keys of a validation error's details whose values come from the schema and are safe to show.
+#: All other details may contain payload data.
 _OF_THE_SCHEMA = ("options", "expected_value", "types", "limit", "multiple_of", "pattern", "format")
 
 
@@ -122,7 +122,8 @@ class CompiledSchema:
         path = error.evaluation_path
         keyword = error.kind.name
         if keyword == "falseSchema":
-            # `"additionalProperties": false` is reported as the schema `false` that it holds.
+            # The validator reports a rule such as `"additionalProperties": false` as "falseSchema".
+            # Report the keyword instead.
             keyword = next((step for step in reversed(path) if isinstance(step, str)), keyword)
         pointer = _shown_pointer(error.instance_path, path)
         if isinstance(error.kind, jsonschema_rs.ValidationErrorKind.Required):
@@ -180,7 +181,7 @@ def _shown_pointer(instance_path: Iterable[str | int], schema_path: Iterable[str
 
 
 def local_reference(reference: str, schema: Schema) -> str:
-    """Return the decoded ``$ref``, reduced to a fragment if it uses the schema's own ``$id``."""
+    """Return a ``$ref`` as a ``#fragment`` if it points into this schema, without URL escapes."""
     own = str(schema.get("$id", "")).partition("#")[0]
     return unquote(urljoin(own, reference).removeprefix(own)) or "#"
 

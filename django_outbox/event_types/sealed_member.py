@@ -1,4 +1,4 @@
-"""The placeholder for a payload field that was encrypted with another service's unavailable key."""
+"""The placeholder for an encrypted field of another service's event whose key is missing here."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any, NoReturn
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
 from django_outbox.encryption.jwe import WRAPPER, member_kid, member_subject_key, wrap
 
-#: The modules of serialisers that call ``len()`` on every dictionary.
+#: The modules of serialisers that call ``len()`` on every dictionary. They may do so on a
+#: ``SealedMember`` without an error.
 _WRITERS = frozenset({"json.encoder", "celery.utils.saferepr"})
 
 
@@ -52,9 +53,10 @@ class SealedMember(dict[str, str]):
         return not self == other
 
     def __len__(self) -> int:
-        """Return 1 if a serialiser is calling, and raise ``UnknownKey`` otherwise.
+        """Raise ``UnknownKey``, because the length of the decrypted value is not known.
 
-        Any other caller, including a truth test, wants the length of the decrypted value.
+        This also makes a truth test fail. Only serialisers such as ``json`` get the dictionary's
+        real length, 1, so that the payload can still be stored.
         """
         caller = sys._getframe(1).f_globals.get("__name__")
         return 1 if caller in _WRITERS else self.refuse()
@@ -63,7 +65,7 @@ class SealedMember(dict[str, str]):
         return name == WRAPPER or self.refuse()
 
     def get(self, name: str, default: object = None) -> str:
-        """Return the encrypted value if ``name`` is ``$jwe``, so that callers can decrypt it."""
+        """Return the encrypted value for the key ``"$jwe"``. Any other key raises ``UnknownKey``."""
         return self[name]
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -87,7 +89,8 @@ class SealedMember(dict[str, str]):
         )
 
 
-#: Operations that use the value. Python looks these methods up on the class, without calling
+#: The special methods that would use a ``SealedMember`` as if it were the decrypted value, and that
+#: must therefore raise. They are set on the class, because Python does not look them up through
 #: ``__getattr__``.
 _READING = """
     str format bytes int float index iter missing hash lt le gt ge

@@ -50,7 +50,7 @@ from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.routing import DJANGO_TASKS, DOCUMENT_PREFIXES
 
-#: The field of a payload that holds an e-mail or an incoming webhook.
+#: The name of the payload field that holds the content of an e-mail or an incoming webhook.
 CONTENT = "content"
 
 _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
@@ -86,7 +86,10 @@ def seal_members(
 
 
 def subject_in(event_type: EventType, payload: Any) -> Subject | None:
-    """Return the person whom the payload names, or None if it has no valid id of a subject."""
+    """Return the person whom the event is about, from the field that ``subject=`` points to.
+
+    Return None if the event type declares no subject, or if the field holds no valid id.
+    """
     __traceback_hide__ = True
     declared = event_type.subject
     return None if declared is None else declared.named(member_at(payload, declared.pointer))
@@ -154,7 +157,10 @@ def open_members(
 
 
 def _open_with_topic_keys(token: str, *, topic: str, **options: Any) -> str:
-    """Call ``open_member()`` with the topic's exported keys, reloading them if the key is unknown."""
+    """Decrypt one field, using also the keys that another service exported for the topic.
+
+    If the field's key is unknown, those keys are reloaded, and decryption is tried once more.
+    """
     __traceback_hide__ = True
     exported = topic_keys(topic)
     try:
@@ -207,7 +213,11 @@ def _members_that(matches: Callable[[Any], bool], payload: Any, pointer: str) ->
 
 
 def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
-    """Return whether the field was encrypted for another event, with a key unavailable here."""
+    """Return whether an encrypted field was copied from another event and its key is unavailable.
+
+    This happens, for example, if a handler puts an undecryptable field of another service's event
+    into its own payload.
+    """
     __traceback_hide__ = True
     token = member.value[WRAPPER]
     try:
@@ -247,7 +257,10 @@ def tag_of(event_type: EventType, payload: Any, using: str) -> str:
 
 
 def indexed_text(event_type: EventType, payload: Any) -> str:
-    """Return the value that ``index_by`` names in a plaintext payload, or an empty string if there is none."""
+    """Return the payload's ``index_by`` value as text, or "" if it is null, missing or nested.
+
+    The payload must be in plaintext. "Nested" means that the value is an object or an array.
+    """
     __traceback_hide__ = True
     value = member_at(payload, event_type.index_by)
     return "" if value is None or isinstance(value, dict | list) else str(value)
@@ -282,7 +295,9 @@ def personal_members(topic: str, holder: list[Any]) -> list[Member]:
     """Return the fields of the payload ``holder[0]`` that must not be displayed.
 
     These are the fields that are encrypted, or that any version of the topic marks as personal or
-    forbidden, and the content of an e-mail or an incoming webhook. Fields nested inside such a field are not listed separately.
+    forbidden, and the content of an e-mail or an incoming webhook. Fields nested inside such a
+    field are not listed separately. The payload is passed in a list so that the caller can also
+    replace it as a whole.
     """
     __traceback_hide__ = True
     if is_wrapper(holder[0]):

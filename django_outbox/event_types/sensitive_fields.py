@@ -38,15 +38,17 @@ class Mark(StrEnum):
 
 @dataclass(slots=True)
 class Member:
-    """A reference to one field or array item in a payload."""
+    """A reference to one field or array item in a payload, through which it can be replaced."""
 
     pointer: str = field(repr=False)
     container: Any = field(repr=False)
     key: str | int = field(repr=False)
     shown: str = "*"
-    """The pointer to show in errors and logs. Names that the schema does not declare are ``*``."""
+    """The field's path for errors and logs. Keys that the schema does not declare are shown as
+    ``*``, because they may be personal data.
+    """
     is_secret: bool = False
-    """Whether the schema describes this field as a pydantic secret."""
+    """Whether the field was declared with a pydantic secret type, such as ``SecretStr``."""
 
     @property
     def value(self) -> Any:
@@ -54,7 +56,7 @@ class Member:
         return self.container[self.key]
 
     def place(self, topic: str, message_id: UUID | str) -> dict[str, Any]:
-        """Return the topic, message id and pointer as keyword arguments for ``open_member``."""
+        """Return the topic, message id and path to which this field's ciphertext is bound."""
         return {"topic": topic, "message_id": str(message_id), "pointer": self.pointer}
 
     def replace(self, value: Any) -> None:
@@ -76,8 +78,8 @@ _OF_ANYTHING = (
     *("properties", "patternProperties", *_OF_OTHER_MEMBERS),
     *("prefixItems", *_OF_OTHER_ITEMS),
 )
-#: A nested ``$id`` is not allowed, so a dynamic reference has only one possible target and can be
-#: treated like ``$ref``.
+#: The keywords that refer to another part of the schema. A nested ``$id`` is not allowed, so
+#: ``$dynamicRef`` has only one possible target and can be treated like ``$ref``.
 REFERENCES = ("$ref", "$dynamicRef")
 ANCHORS = ("$anchor", "$dynamicAnchor")
 #: Keywords whose value is an object keyed by field or definition names, not by keywords.
@@ -93,7 +95,8 @@ _NAMED = frozenset(
 )
 #: Keywords whose value is payload data rather than a schema.
 _QUOTING = frozenset({"const", "default", "enum", "examples"})
-#: Keywords that may depend on an encrypted value. The schema of the sent payload omits them.
+#: Keywords whose result may depend on the plaintext of a personal field. They are left out of the
+#: schema that validates the encrypted payload.
 _OF_VALUES = frozenset({"not", "contains", "minContains", "maxContains"})
 
 
@@ -110,7 +113,7 @@ def _subschemas(schema: Schema, keywords: Iterable[str]) -> Iterator[Any]:
 
 
 class SensitiveFields:
-    """The fields that one schema marks as personal or forbidden.
+    """Finds the fields of a payload that its JSON Schema marks as personal or forbidden.
 
     :raises ValueError: If the schema has an x-gdpr annotation that would have no effect.
     """
@@ -154,7 +157,7 @@ class SensitiveFields:
         return {step for step, position in self._root.below() if position.marks_below}
 
     def cover(self, pointer: str, mark: Mark) -> bool:
-        """Return whether the field at the JSON pointer, or a field around it, has this ``mark``."""
+        """Return whether the field at the JSON pointer, or one of its parents, has this annotation."""
         return any(mark in position.marks for position in self._along(pointer))
 
     def protect(self, pointer: str) -> bool:
@@ -207,10 +210,10 @@ class SensitiveFields:
     # These methods treat the schema as a graph in which each JSON object is a node.
 
     def position(self, described: list[Any]) -> _PayloadPosition:
-        """Return the ``_PayloadPosition`` for a value that all of these subschemas describe.
+        """Return the object that combines these subschemas, which all describe the same value.
 
-        Positions are cached because every ``enqueue()`` walks a payload. Fields that are described
-        by the same nodes share one position, so the size of the cache depends only on the schema.
+        The objects are cached because every ``enqueue()`` walks a payload. Fields that have the
+        same subschemas share one object, so the size of the cache depends only on the schema.
         """
         key = frozenset(map(id, described))
         found = self._positions.get(key)
@@ -219,7 +222,7 @@ class SensitiveFields:
         return found
 
     def reachable(self, nodes: Iterable[Any], keywords: Iterable[str]) -> list[Schema]:
-        """Return these nodes and all nodes reachable through references or the given keywords."""
+        """Return these subschemas and all that they lead to through ``$ref`` or the given keywords."""
         found: dict[int, Schema] = {}
         waiting = list(nodes)
         while waiting:
@@ -319,7 +322,7 @@ class SensitiveFields:
 
 
 class _PayloadPosition:
-    """A path in a payload, together with all subschemas that describe the value at that path."""
+    """The subschemas that describe one value in a payload, and their x-gdpr annotations."""
 
     def __init__(self, fields: SensitiveFields, described: list[Any]) -> None:
         self._fields = fields
@@ -338,12 +341,12 @@ class _PayloadPosition:
 
     @cached_property
     def is_secret(self) -> bool:
-        """Whether the schema describes this position as a pydantic secret."""
+        """Whether this value was declared with a pydantic secret type, such as ``SecretStr``."""
         return any(node.get("writeOnly") is True for node in self._nodes)
 
     @cached_property
     def names(self) -> frozenset[str]:
-        """The names of the fields that the schema declares at this position."""
+        """The field names that the schema lists under ``properties`` for this value."""
         return frozenset(name for node in self._nodes for name in node.get("properties", ()))
 
     @cached_property
@@ -351,7 +354,7 @@ class _PayloadPosition:
         return max((len(node.get("prefixItems", ())) for node in self._nodes), default=0)
 
     def member(self, name: str) -> _PayloadPosition:
-        """Return the position of the field with this name."""
+        """Return the subschemas and annotations that apply to this object's field ``name``."""
         found = self._members.get(name)
         if found is None:
             found = self._fields.position(self.describing_member(name))
@@ -360,7 +363,7 @@ class _PayloadPosition:
         return found
 
     def item(self, index: int) -> _PayloadPosition:
-        """Return the position of the array item at this index."""
+        """Return the subschemas and annotations that apply to this array's item at ``index``."""
         index = min(index, self._leading)  # All items after prefixItems share one position.
         found = self._items.get(index)
         if found is None:
@@ -388,9 +391,9 @@ class _PayloadPosition:
         return found
 
     def below(self) -> Iterator[tuple[str, _PayloadPosition]]:
-        """Yield a (name, position) pair for each field or item directly inside this one.
+        """Yield a pair for each field or array item that the schema describes inside this value.
 
-        The name is the path segment that error messages show.
+        The pair holds the path segment to show in error messages and the ``_PayloadPosition``.
         """
         yield from ((escape_step(name), self.member(name)) for name in self.names)
         yield from ((str(index), self.item(index)) for index in range(self._leading + 1))
@@ -410,7 +413,11 @@ def _marks(nodes: Iterable[Schema]) -> tuple[Mark, ...]:
 def _walk(
     position: _PayloadPosition, value: Any, pointer: str, shown: str, mark: Mark
 ) -> Iterator[Member]:
-    """Yield the marked fields. ``shown`` is ``pointer`` with ``*`` for undeclared names."""
+    """Yield the fields inside ``value`` that have the annotation ``mark``, at any depth.
+
+    ``pointer`` is the path of ``value``. ``shown`` is the same path for error messages, with ``*``
+    in place of keys that the schema does not declare.
+    """
     __traceback_hide__ = True
     if isinstance(value, dict):
         for name, below in value.items():
@@ -445,7 +452,7 @@ def _copied(schema: Any) -> Any:
 def schema_objects(
     value: Any, pointer: str = "", *, is_named: bool = False
 ) -> Iterator[tuple[str, dict[str, Any], bool]]:
-    """Yield every object in the document that could be a schema.
+    """Yield every dictionary in a JSON Schema, except example data and other literal values.
 
     Each result is a tuple of the object's JSON pointer, the object, and whether its keys are names
     rather than keywords.
@@ -468,7 +475,7 @@ _YES = frozenset({"true", "1", "yes", "on", "y"})
 
 
 def mark_meant_by(keyword: str, value: object) -> Mark | None:
-    """Return the annotation that a keyword is or appears to misspell, or None if it is unrelated.
+    """Return the x-gdpr annotation that a keyword spells or misspells, or None if it is neither.
 
     A similar keyword counts as a misspelling only if its value means "yes". For example,
     ``"x-gdpr-sensitivity": "high"`` is treated as a custom keyword of the project.

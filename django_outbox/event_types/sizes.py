@@ -22,11 +22,11 @@ _WRITTEN_AS_TEXT = (Decimal, Promise)
 
 
 class TooDeep(Exception):
-    """The value has more levels than allowed, or contains itself."""
+    """Raised if a payload is nested more deeply than allowed, or contains itself."""
 
 
 class SizeEstimate:
-    """A size estimate for one payload.
+    """Estimates a payload's size as JSON, so that a huge one is rejected before it is serialised.
 
     Pass ``field_values`` if the payload has not been converted to JSON types yet. That function
     returns the values that will be serialised for an instance. In that case, the contents of every
@@ -38,10 +38,12 @@ class SizeEstimate:
     def __init__(self, field_values: Callable[[Any], Collection[Any]] | None = None) -> None:
         self._field_values = field_values
         self.keeps_its_shape = True
-        """False if the walk met a key that is not a string, or a ``SealedMember``."""
+        """Whether writing the payload as JSON and parsing it again would keep its structure. It is
+        false once a key that is not a string, or a ``SealedMember``, has been found.
+        """
 
     def remaining(self, value: Any, budget: int, levels: int) -> int:
-        """Subtract the value's size from the budget and return the result, which may be negative.
+        """Return how many of the ``budget`` bytes are left after ``value``, negative if too few.
 
         This runs for every ``enqueue()``, so it must be fast.
 
@@ -87,9 +89,9 @@ class SizeEstimate:
         return budget
 
     def _unpack(self, value: Any, budget: int) -> tuple[int, Collection[Any] | None]:
-        """Measure a value of a less common type, and return the remaining budget and its items.
+        """Measure a value that is not a plain dict or list, and return ``(budget left, children)``.
 
-        The items still have to be measured. They are None if the value is not a container.
+        The caller still has to measure the children. They are None if the value is not a container.
         """
         __traceback_hide__ = True
         if isinstance(value, SealedMember):
