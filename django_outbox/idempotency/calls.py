@@ -89,16 +89,20 @@ def own_transaction(alias: str, remedy: str) -> Iterator[None]:
 # the request is made, and the outcome is stored afterwards. If the worker crashes in between, the
 # next delivery finds a request with an unknown outcome, and looks it up instead of repeating it.
 
-#: The maximum length of a call's name, which is the size of its column.
+#: The maximum length of the ``name`` argument of ``once_outside``, which is the size of its column.
 MAX_NAME = 100
 
-#: The longest time for which a message is postponed while another worker makes its call.
+#: The longest time for which a message is postponed while another worker is making its external
+#: request.
 _ASK_AGAIN = timedelta(seconds=30)
-#: How long a worker waits for the database to store an outcome, which would otherwise be lost.
+#: How long a worker keeps trying to store the outcome of an external request while the database is
+#: down.
 _DATABASE_TIMEOUT: Final = timedelta(seconds=30)
-#: The ``last_error`` of a call that took effect, but whose outcome is not stored.
+#: The text stored in ``last_error`` if an external request took effect, but its outcome could not
+#: be stored.
 _TOOK_EFFECT: Final = "the call took effect, and its outcome could not be stored"
-#: The key under which an outcome is stored as text, if a JSON column would reject or change it.
+#: An outcome that a JSON column would reject or change is stored as JSON text under this key:
+#: ``{"$json": "<text>"}``.
 _AS_TEXT: Final = "$json"
 _REMEDY = (
     "Declare the consumer with mode='seen', and call once_outside outside of transaction.atomic()."
@@ -218,7 +222,10 @@ def idempotency_key(message_id: UUID, name: str) -> str:
 
 
 class _CallReservation:
-    """One worker's reservation of an external request. A random token identifies the owner."""
+    """One worker's attempt at a ``once_outside`` request: it reserves, makes and records it.
+
+    The reservation is an ``ExternalCall`` row with a lease and this worker's random token.
+    """
 
     def __init__(self, alias: str, message_id: UUID, name: str, lease: timedelta) -> None:
         self.alias = alias
@@ -233,7 +240,8 @@ class _CallReservation:
         self.lease = lease
         self.token = uuid4()
         self.took_effect = False
-        """Whether the call is known to have taken effect, though its outcome is not stored."""
+        """Whether the external request is known to have taken effect, even if no outcome is stored.
+        """
 
     def make(self, call: Call, look_up: LookUp | None) -> Any:
         if self.encrypts:
@@ -274,7 +282,7 @@ class _CallReservation:
             raise
 
     def _reserve(self, *, can_look_up: bool) -> Any:
-        """Commit the reservation, and return the previous state of the row, or None if it is new.
+        """Reserve the external request, and return its row as it was before, or None if it is new.
 
         Raise ``CallInProgress`` if another worker holds the reservation.
         """
@@ -288,7 +296,12 @@ class _CallReservation:
             raise self._in_progress() from None
 
     def _take_over(self, *, can_look_up: bool) -> Any:
-        """Take over an existing reservation. Raise ``CallInProgress`` if it is still active."""
+        """Reserve an external request that was attempted before, and return its row as it was.
+
+        A request that has succeeded is left unchanged. One whose outcome is unknown is reserved
+        only if ``can_look_up`` is true. Raise ``CallInProgress`` if another worker's lease has not
+        expired.
+        """
         is_live = Q(lease_expires_at__gt=DatabaseNow())
         with own_transaction(self.alias, _REMEDY):
             found: Any = self._rows().select_for_update().annotate(is_live=is_live).get()
@@ -360,7 +373,10 @@ class _CallReservation:
         raise error
 
     def _stored_forms(self, text: str, read: Any) -> list[Any]:
-        """Return the forms in which to try storing an outcome, given as JSON text and parsed."""
+        """Return the values to try to store in the ``outcome`` column, in order of preference.
+
+        ``text`` is the outcome as JSON text, and ``read`` is the same outcome after parsing.
+        """
         __traceback_hide__ = True
         if self.encrypts:
             return [self.binding.encrypt(text)]
@@ -452,7 +468,7 @@ def to_stored(outcome: Any) -> Any:
 
 
 def outcome_in(call: ExternalCall) -> Any:
-    """Return the outcome of a call that has succeeded, whether it is encrypted or not."""
+    """Return the stored outcome of a successful external request, decrypting it if necessary."""
     __traceback_hide__ = True
     outcome: Any = call.outcome
     if token := token_in(outcome):
@@ -465,7 +481,7 @@ def outcome_in(call: ExternalCall) -> Any:
 
 
 def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
-    """Yield, for each consumer database, a queryset of external calls with an unknown outcome."""
+    """Yield the external requests whose outcome is unknown, as one queryset for each database."""
     aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
     for alias in sorted(aliases):
         if router.allow_migrate_model(alias, ExternalCall):
@@ -477,13 +493,14 @@ def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
 def resolve(
     calls: ExternalCallQuerySet, *, took_effect: bool, outcome: Any = None, reason: str = ""
 ) -> int:
-    """Record whether the external calls with an unknown outcome in the queryset took effect.
+    """Record an operator's decision on whether external requests took effect.
 
-    Return the number of calls that were updated.
+    Only the requests in ``calls`` whose outcome is unknown are updated, and their number is
+    returned.
 
-    A call that took effect is never made again, and later deliveries of its message receive
-    ``outcome``. A call that had no effect is made again on the next delivery. ``reason`` is stored
-    in ``last_error``, so it must not contain personal data.
+    A request that took effect is never made again, and later deliveries of its message receive
+    ``outcome``. A request that had no effect is made again on the next delivery. ``reason`` is
+    stored in ``last_error``, so it must not contain personal data.
     """
     said = "said to have taken effect" if took_effect else "said to have had no effect"
     note = f"{said}: {' '.join(reason.split())}" if reason.strip() else said

@@ -93,7 +93,7 @@ def seekable_stream(request: Any, limit: int | None = None) -> IO[bytes]:
 
 
 def finalize(request: Any, response: Any) -> Any:
-    """Call the REST framework view's ``finalize_response()`` to allow rendering."""
+    """Call the REST framework view's ``finalize_response()``, so the response can be rendered."""
     view = request.parser_context["view"]
     return view.finalize_response(request, response, *view.args, **view.kwargs)
 

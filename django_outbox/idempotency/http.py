@@ -78,12 +78,15 @@ _REMEDY = (
 
 
 class _LeaseLost(Exception):
-    """Another request has taken over the idempotency key, so this request is rolled back."""
+    """Raised to roll back a view whose lease expired and whose idempotency key a retry has taken."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The exclusive right to handle an HTTP request, until a retry of the request takes over."""
+    """One request's hold on an idempotency key, which keeps retries from running the view too.
+
+    A retry can take the key over once the lease has expired.
+    """
 
     alias: str
     key_digest: str
@@ -92,8 +95,9 @@ class Reservation:
     def store(self, response: HttpResponse, body: bytes | None, extra: Collection[str]) -> None:
         """Store the response in the caller's transaction, or raise ``_LeaseLost``.
 
-        Database errors are raised without their inner stack frames, because error reports would
-        show the response among the local variables.
+        ``_LeaseLost`` means that a retry has taken over the key. ``extra`` names additional headers
+        to store. Database errors are raised without their inner stack frames, because error reports
+        would show the response among the local variables.
         """
         __traceback_hide__ = True
         kept = KEPT_HEADERS.union(name.lower() for name in extra)
@@ -132,7 +136,7 @@ class Reservation:
 def reserve(
     alias: str, identity: RequestIdentity, method: str, *, lease: timedelta, expires: timedelta
 ) -> Reservation | HttpResponse:
-    """Reserve the idempotency key in a separate transaction.
+    """Reserve the idempotency key in a transaction of its own, and return the ``Reservation``.
 
     If the key is already in use, return the response to send instead of running the view. Raise
     ``InTransaction`` if a transaction is already open.
@@ -199,7 +203,9 @@ def can_be_stored(response: HttpResponseBase) -> bool:
     return response.status_code < 500 and response.status_code not in _TRY_AGAIN
 
 
-#: Unauthorized, Forbidden, Request Timeout, Conflict, Locked, Too Early, Too Many Requests.
+#: The statuses that ask the client to authenticate or to retry, and that are therefore never
+#: stored: Unauthorized, Forbidden, Request Timeout, Conflict, Locked, Too Early and Too Many
+#: Requests.
 _TRY_AGAIN = frozenset({401, 403, 408, 409, 423, 425, 429})
 
 
@@ -229,7 +235,8 @@ class IdempotencyPolicy:
     """The options of ``@idempotent_request``."""
 
     required: bool = False
-    """Whether a request without a key gets a 400 response. If false, the view handles it normally.
+    """Whether a request without an ``Idempotency-Key`` header is rejected with status 400. If
+    false, the view handles it normally.
     """
     methods: Collection[str] = ("POST", "PATCH")
     """The HTTP methods to protect. By default, methods that are already idempotent are left out."""
@@ -238,8 +245,8 @@ class IdempotencyPolicy:
     lease: timedelta = timedelta(minutes=1)
     """How long an unfinished request blocks its retries. It must exceed the view's run time."""
     max_body: int = 256 * 1024
-    """The size in bytes of the largest body that is stored. If the body is larger, a retry receives
-    only the status and the headers.
+    """The size in bytes of the largest response body that is stored. If the body is larger, a retry
+    receives only the status and the headers.
     """
     max_request_body: int | None = 100 * 1024 * 1024
     """The size in bytes of the largest request body, or None for no limit. A larger request with a
@@ -252,7 +259,9 @@ class IdempotencyPolicy:
     keep_headers: Collection[str] = ()
     """Additional response headers to store and replay. ``Set-Cookie`` is not allowed."""
     scope: Callable[[HttpRequest], str] = field(default=default_scope)
-    """A function that identifies the client, so that different clients can use the same key."""
+    """A function that returns a string to identify the request's client. Equal idempotency keys
+    from different clients are then kept apart.
+    """
     using: str = DEFAULT_DB_ALIAS
     """The database that the view writes to, on which its transaction is opened. While a tenant is
     active, the default is the database that the routers choose for that tenant.
@@ -313,7 +322,8 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
             ' @method_decorator(idempotent_request, name="dispatch").'
         )
     if compat.is_ninja_operation(view):
-        # Above @api.post(): django-ninja holds the undecorated function, and would never call the wrapper.
+        # The decorator was placed above @api.post(). django-ninja has already registered the
+        # undecorated function and would never call the wrapper, so decorate its operation too.
         from ninja.decorators import decorate_view
 
         decorate_view(partial(_decorate, policy=policy))(view)
@@ -343,7 +353,7 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
 
 
 def _for_tenant(policy: IdempotencyPolicy) -> IdempotencyPolicy:
-    """Return the policy with the active tenant's database in place of the default database.
+    """Return the options with ``using`` set to the active tenant's database.
 
     The stored response then commits together with the view's changes. The policy is unchanged if no
     tenant is active or if it names another database.
@@ -354,7 +364,7 @@ def _for_tenant(policy: IdempotencyPolicy) -> IdempotencyPolicy:
 
 
 def _request_among(args: tuple[Any, ...], kwargs: dict[str, Any], view: Any) -> Any:
-    """Return the request, which is the first argument of a function and the second of a method."""
+    """Find the HTTP request among the arguments of a view function or a view method."""
     for candidate in (*reversed(args[:2]), kwargs.get("request")):
         if compat.django_request(candidate) is not None:
             return candidate

@@ -45,7 +45,9 @@ class RequestIdentity:
     """Two digests that identify a request: one of its idempotency key and one of its content."""
 
     key_digest: str
-    """The digest of the scope, method, path and key. It is the same for every retry."""
+    """The digest of the client's identity, HTTP method, path and idempotency key. It is the same
+    for every retry.
+    """
     fingerprint: str = field(repr=False)
     """The HMAC of the query string, content type and body. It detects a key that is reused for a
     different request.
@@ -89,7 +91,7 @@ def identify(
 
 
 def default_scope(request: HttpRequest) -> str:
-    """Return a string that identifies the client, so that clients cannot share idempotency keys.
+    """Return a string that identifies the client, to keep clients' idempotency keys apart.
 
     It is based on the authenticated user, or else on the ``Authorization`` header. All other
     clients share one scope. If your clients have no Django session and renew their tokens between
@@ -191,7 +193,10 @@ def _chunks(stream: IO[bytes]) -> Iterator[bytes]:
 
 
 def _without(delimiter: bytes, chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield the chunks with a fixed marker in place of the delimiter, which may span two chunks."""
+    """Yield the chunks with each multipart boundary replaced by ``--``, even if it spans two.
+
+    Two requests that differ only in their boundary then have the same digest.
+    """
     __traceback_hide__ = True
     rest = b""
     for chunk in chunks:

@@ -26,7 +26,7 @@ _JWE: Final = re.compile(r"eyJ[\w-]+(?:\.[\w-]*){4}", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """The column and the row that a value is encrypted for."""
+    """The column and row to which an encrypted value is bound, so that it decrypts only there."""
 
     column: str
     row: str
@@ -34,21 +34,24 @@ class Binding:
 
     @classmethod
     def of_response(cls, key_digest: str) -> Binding:
-        """Return the binding of a ``StoredResponse``."""
+        """Return the ``Binding`` that encrypts and decrypts the stored response with this digest."""
         return cls("django_outbox.storedresponse.headers", key_digest)
 
     @classmethod
     def of_outcome(cls, message_id: UUID, name: str) -> Binding:
-        """Return the binding of the outcome of an ``ExternalCall``."""
+        """Return the ``Binding`` that encrypts and decrypts the outcome of this external request."""
         return cls("django_outbox.externalcall.outcome", str(message_id), name)
 
     def encrypt(self, text: str) -> dict[str, str]:
-        """Encrypt JSON text with the primary key. Call ``verify_key()`` first."""
+        """Encrypt JSON text, and return the value for the JSON column.
+
+        The keyring's primary key is used. Call ``verify_key()`` first.
+        """
         __traceback_hide__ = True
         return {ENCRYPTED: seal_member(text, keyring=keyring(), **self._place())}
 
     def decrypt(self, token: str) -> str:
-        """Return the JSON text, or raise ``EncryptionError``."""
+        """Decrypt a value of this column and row to JSON text, or raise ``EncryptionError``."""
         __traceback_hide__ = True
         ring = keyring()
         try:
@@ -85,7 +88,10 @@ def token_in(stored: Any) -> str | None:
 def encrypted_response(
     key_digest: str, headers: dict[str, str], body: bytes | None
 ) -> dict[str, Any]:
-    """Return the columns of an encrypted ``StoredResponse``. ``headers`` also holds the body."""
+    """Encrypt an HTTP response, and return the column values for its ``StoredResponse`` row.
+
+    The headers and the body are encrypted together into ``headers``, and ``body`` is None.
+    """
     __traceback_hide__ = True
     text = json.dumps({"headers": headers, "body": b64encode(body or b"").decode()})
     return {"headers": Binding.of_response(key_digest).encrypt(text), "body": None}
