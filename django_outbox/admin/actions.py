@@ -1,11 +1,10 @@
 """The admin actions that requeue, discard or replay selected messages or all matches of a filter.
 
-An action takes two POST requests. The first shows a confirmation page, which counts the messages by
-topic and asks for a reason. The second applies the action in chunks.
+A confirmation page counts the messages by topic and asks for a reason. The action is then applied in
+steps, as described in bulk.py.
 
 An action on a filter covers the matches on all pages, oldest first, except messages that were
-enqueued after the confirmation page was shown. If there are too many matches for one request, the
-page says so, and the action redirects to a list of the remaining messages.
+enqueued after the confirmation page was shown.
 """
 
 from __future__ import annotations
@@ -14,9 +13,10 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
+from uuid import uuid4
 
 from django import forms
-from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db.models import Max, Q
@@ -27,20 +27,23 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.bulk import BulkAction
 from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
-from django_outbox.exceptions import OutboxError
-from django_outbox.models import OutboxMessageQuerySet
-from django_outbox.operations.changes import DISCARD, REPLAY, REQUEUE, Action, Changed, Messages
+from django_outbox.models import AuditEntry, OutboxMessageQuerySet
+from django_outbox.operations.bulk import SELECTION, Step
+from django_outbox.operations.changes import CHUNK, DISCARD, REPLAY, REQUEUE, Action, Changed
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import MessageState
 
 #: The maximum number of rows that can be selected with checkboxes.
 CHOSEN = 1_000
-#: The most messages that one action on a filter changes.
+#: The most messages that a confirmation page counts.
 MOST = 100_000
 #: Seconds for which a confirmation page searches for messages.
-SECONDS = 10.0
+SECONDS = 1.5
+#: The most matches that one step reads.
+_PER_STEP = 20_000
 #: The maximum numbers of topics and messages that a confirmation page lists.
 _TOPICS, _NAMED = 10, 20
 
@@ -56,6 +59,8 @@ class MessageAction:
     """The success message, with a placeholder for the number of changed messages."""
     offered_on: frozenset[MessageState]
     """The states for which a message's page and the list offer the action."""
+    is_dangerous: bool = False
+    """Whether the action cannot be undone, so that its buttons are red."""
 
     @property
     def name(self) -> str:
@@ -121,6 +126,7 @@ ACTIONS = {
                     MessageState.PAUSED,
                 }
             ),
+            is_dangerous=True,
         ),
         MessageAction(
             REPLAY,
@@ -139,13 +145,13 @@ ACTIONS = {
 
 
 class ReasonForm(forms.Form):
-    """A form that asks for the reason for an action. The reason is stored in the admin log."""
+    """A form that asks for the reason for an action. The reason is stored in the audit log."""
 
     reason = forms.CharField(
         label=gettext_lazy("Reason"),
         max_length=500,
         help_text=gettext_lazy(
-            "The reason is stored in the admin log. Do not include personal data."
+            "Other operators see the reason in the audit log. Do not include personal data."
         ),
         widget=forms.TextInput(attrs={"class": "vTextField", "autocomplete": "off"}),
     )
@@ -160,10 +166,10 @@ class Chosen:
     up_to: int | None = None
     """The highest row id that the action may change, or None if it is not determined yet.
 
-    Rows with higher ids were enqueued after the confirmation page or are left for the next run.
+    Rows with higher ids were enqueued after the confirmation page was shown.
     """
-    has_rest: bool = False
-    """Whether rows above ``up_to`` existed already and may match too."""
+    total: int = 0
+    """The number of matches for the progress bar, or 0 if the confirmation page has not counted all of them."""
 
     @classmethod
     def read(cls, form: QueryDict) -> Chosen:
@@ -173,7 +179,8 @@ class Chosen:
             if selection is None:
                 raise BadRequest("The submitted filters are not valid.")
             up_to = form.get("up_to")
-            return cls((), selection, _number(up_to) if up_to else None, bool(form.get("has_rest")))
+            total = _number(form.get("total") or 0)
+            return cls((), selection, _number(up_to) if up_to else None, total)
         return cls(chosen_ids(form))
 
     def fields(self) -> Iterator[tuple[str, str]]:
@@ -182,27 +189,16 @@ class Chosen:
             yield from ((ACTION_CHECKBOX_NAME, str(each)) for each in self.ids)
             return
         yield "filters", query_string(self.selection)
-        yield "up_to", str(self.up_to or "")
-        if self.has_rest:
-            yield "has_rest", "1"
+        yield "up_to", "" if self.up_to is None else str(self.up_to)
+        yield "total", str(self.total)
 
-    @property
-    def rest(self) -> str:
-        """Return the query string that selects the remaining matches, whose ids are above
-        ``up_to``.
-        """
-        selection, end = self.selection or Selection(), self.up_to or 0
-        before = selection.before if selection.before > end + 1 else None
-        return query_string(selection, after=end, before=before)
-
-    def messages(self, action: MessageAction, among: OutboxMessageQuerySet) -> Messages:
-        """Return the messages to apply the action to."""
-        if self.selection is None:
-            return among.filter(pk__in=self.ids).order_by("id")
-        end = self.selection.before if self.up_to is None else self.up_to + 1
-        return replace(self.selection, before=end).search(
-            action.takes_now(self.selection), among=among
-        )
+    def last_id(self, among: OutboxMessageQuerySet) -> int:
+        """Return the highest row id that an action on the filter may change."""
+        last: int | None = self.up_to
+        if last is None:
+            last = among.aggregate(last=Max("id"))["last"] or 0
+        before = self.selection.before if self.selection else 0
+        return min(last, before - 1) if before else last
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +211,8 @@ class Preview:
     in_flight: int = 0
     others: int = 0
     """The number of individually selected messages whose status the action does not apply to."""
+    has_rest: bool = False
+    """Whether the count has reached its limit, so that the action may change more messages."""
 
     @property
     def number(self) -> int:
@@ -241,14 +239,67 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
         free = named.exclude(pk__in=in_flight)
         topics = Counter(free.filter(action.action.takes).values_list("topic", flat=True))
         return Preview(chosen, topics, len(in_flight), free.count() - topics.total())
-    last = chosen.up_to
-    if last is None:
-        last = among.aggregate(last=Max("id"))["last"] or 0
+    last = chosen.last_id(among)
     conditions = (action.takes_now(chosen.selection), Q(id__lte=last))
     found = chosen.selection.find(*conditions, among=among, most=MOST, seconds=SECONDS)
-    end = found.looked_to or min(last, (found.selection.before or last + 1) - 1)
-    chosen = Chosen((), found.selection, end, chosen.has_rest or end < last)
-    return Preview(chosen, Counter(match.topic for match in found.matches))
+    # A search that was narrowed to a range of ids may have missed matches outside that range.
+    has_rest = found.selection is not chosen.selection or (found.looked_to or last) < last
+    topics = Counter(match.topic for match in found.matches)
+    counted = Chosen((), chosen.selection, last, 0 if has_rest else topics.total())
+    return Preview(counted, topics, has_rest=has_rest)
+
+
+class BulkOnMessages(BulkAction):
+    """Requeues, discards or replays messages. Each chunk commits together with the action's position."""
+
+    admin: MessagesAdmin
+
+    def __init__(self, admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -> None:
+        super().__init__(admin, request, f"messages.{action.name}")
+        self.action = action
+
+    def is_permitted(self) -> bool:
+        """Return whether the user has the action's permission."""
+        return self.admin.may(self.request, self.action.name)
+
+    def work(self, step: Step) -> bool:
+        """Change the next matches, and return whether they were the last ones."""
+        among, after = self.admin.get_queryset(self.request), step.plan["after"]
+        if after >= step.plan["last"]:
+            return True
+        if "ids" in step.plan:
+            self._change(step, among, step.plan["ids"])
+            return True
+        selection = Selection.from_json(step.plan[SELECTION])
+        rest = replace(selection, after=after, before=step.plan["last"] + 1)
+        search = rest.search(self.action.takes_now(selection), among=among)
+        for batch in search.batches(most=_PER_STEP, seconds=step.seconds_left):
+            ids = [match.id for match in batch.matches]
+            if ids and "first" not in step.plan:
+                step.record(first=ids[0])
+            for start in range(0, len(ids), CHUNK):
+                if start and not step.seconds_left:
+                    return False
+                self._change(step, search.wanted, ids[start : start + CHUNK])
+            step.record(after=batch.looked_to or step.plan["last"])
+        return bool(step.plan["after"] >= step.plan["last"])
+
+    def _change(self, step: Step, among: OutboxMessageQuerySet, ids: list[int]) -> None:
+        def record(done: Changed) -> None:
+            skipped = done.in_flight + done.others
+            step.record(done.changed, skipped, after=max(ids), in_flight=done.in_flight)
+
+        chunk = among.filter(pk__in=ids)
+        self.action.action.apply(chunk, reason=step.plan["reason"], record=record)
+
+    def report(self, entry: AuditEntry) -> str:
+        """Return how many messages were changed and skipped."""
+        in_flight = (entry.plan or {}).get("in_flight", 0)
+        return self.action.report(Changed(entry.count, in_flight, entry.skipped - in_flight))
+
+    def origin(self, entry: AuditEntry) -> str:
+        """Return the path of the message list."""
+        return self.admin.list_address()
 
 
 def command_for(action: MessageAction, selection: Selection) -> str:
@@ -324,7 +375,7 @@ def confirmation_page(
         "parts": [] if selection is None else list(selection.parts()),
         "preview": seen,
         "command": "" if selection is None else command_for(action, selection),
-        "rest": admin.list_address(seen.chosen.rest),
+        "key": uuid4(),
         "named": among.filter(pk__in=chosen.ids).order_by("id")[:_NAMED] if chosen.ids else [],
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),
@@ -339,29 +390,25 @@ def _apply(
 ) -> HttpResponse:
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
-    if chosen.selection is None:
-        taken = among.filter(action.takes_now(), pk__in=chosen.ids).order_by("id")
-        audit_rows(request, list(taken), str(action.title), reason)
+    title, selection = str(action.title), chosen.selection
+    plan: dict[str, object] = {"reason": reason, "after": 0}
+    if selection is None:
+        named = among.filter(pk__in=chosen.ids).order_by("id")
+        selection = Selection(message_ids=tuple(named.values_list("message_id", flat=True)))
+        plan |= {"ids": list(chosen.ids), "last": max(chosen.ids), "total": len(chosen.ids)}
+        write = partial(audit_rows, request, list(named.filter(action.takes_now())), title, reason)
     else:
-        which = _("everything that matches: %s") % chosen.selection.describe()
-        audit_selection(request, which, str(action.title), reason)
-    back = _back(admin, request, chosen)
-    try:
-        done = action.action.apply(chosen.messages(action, among), reason=reason)
-    except OutboxError as error:
-        # The error is safe to show: it says how to fix the problem and contains no message data.
-        admin.message_user(request, str(error), messages.ERROR)
-        return HttpResponseRedirect(back)
-    level = messages.SUCCESS if done.changed else messages.WARNING
-    admin.message_user(request, action.report(done), level)
-    if chosen.has_rest:
-        rest = _(
-            "More messages may match the filter. The remaining ones are listed below."
-            " Repeat the action for them."
-        )
-        admin.message_user(request, rest, messages.WARNING)
-        back = admin.list_address(chosen.rest)
-    return HttpResponseRedirect(back)
+        plan |= {SELECTION: selection.as_json(), "after": selection.after}
+        plan |= {"last": chosen.last_id(among), "total": chosen.total}
+        which = _("everything that matches: %s") % selection.describe()
+        write = partial(audit_selection, request, which, title, reason)
+    return BulkOnMessages(admin, request, action).start(
+        plan,
+        selection if selection != Selection() else "no existing message",
+        reason=reason,
+        back=_back(admin, request, chosen),
+        write_admin_log=write,
+    )
 
 
 def _chosen(admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -> Chosen:

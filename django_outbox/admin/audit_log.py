@@ -11,7 +11,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.base import ReadOnlyAdmin
-from django_outbox.models import AuditEntry
+from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import ACTION_LABELS, entries
 
 
@@ -69,6 +69,9 @@ class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
 
     @admin.display(description=_("outcome"))
     def result(self, row: AuditEntry) -> str:
-        """Return the outcome as a badge."""
+        """Return the outcome as a badge, with a link to the progress of an unfinished bulk action."""
         html = '<span class="outbox-state outbox-outcome-{}">{}</span>'
-        return format_html(html, row.outcome, row.get_outcome_display())
+        badge = format_html(html, row.outcome, row.get_outcome_display())
+        if row.outcome != AuditOutcome.UNFINISHED or not row.plan:
+            return badge
+        return format_html('{} <a href="{}">{}</a>', badge, row.plan["page"], _("Show progress"))

@@ -26,7 +26,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 from django.views.decorators.debug import sensitive_variables
 
-from django_outbox.admin import actions, dashboard, dead_letters
+from django_outbox.admin import actions, bulk, dashboard, dead_letters
 from django_outbox.admin.actions import ACTIONS, MessageAction
 from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.admin.base import MessagesAdmin
@@ -38,6 +38,7 @@ from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
+from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.index_tags import tags_to_search
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import (
@@ -323,8 +324,17 @@ def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResp
     message = _read_message(admin.get_queryset(request), str(pk))
     if message is None:
         raise Http404
-    audit_rows(request, [message], _("Personal data revealed"))
-    return _message_page(admin, request, message, {}, revealed=True)
+    which = Selection(message_ids=(message.message_id,))
+    with audited("messages.reveal", which, by=Actor.of_request(request)) as entry:
+        audit_rows(request, [message], _("Personal data revealed"))
+        entry.count = 1
+        return _message_page(admin, request, message, {}, revealed=True)
+
+
+def progress_page(admin: OutboxMessageAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
+    """Show, continue or cancel a bulk action on messages or dead letters."""
+    offered = [actions.BulkOnMessages(admin, request, each) for each in ACTIONS.values()]
+    return bulk.progress_page(request, key, offered)
 
 
 def _aggregate_query(message: OutboxMessage) -> str:
@@ -403,6 +413,7 @@ class OutboxMessageAdmin(MessagesAdmin):
             self.extra_path("dead-letters/", dead_letters.page, "dead_letters"),
             self.extra_path("search/", search_page, "search"),
             self.extra_path("act/<slug:name>/", actions.action_page, "act"),
+            self.extra_path("progress/<uuid:key>/", progress_page, "progress"),
             self.extra_path("<int:pk>/reveal/", reveal, "reveal"),
             *super().get_urls(),
         ]

@@ -44,18 +44,33 @@ class Changed:
     """The number of messages skipped because the operation does not apply to their state."""
 
 
-def requeue(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None) -> Changed:
+#: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
+Record: TypeAlias = Callable[[Changed], object]
+
+
+def requeue(
+    messages: Messages,
+    *,
+    chunk: int = CHUNK,
+    progress: Progress | None = None,
+    record: Record | None = None,
+) -> Changed:
     """Make the dead, retrying and postponed messages among ``messages`` due immediately.
 
     Dead messages become pending again, and their attempt count is reset. Retrying messages keep
     their attempt count and their position within their aggregate. ``last_error`` is not cleared, so
     it still shows why the message failed.
     """
-    return _change(messages, _requeue, chunk, progress)
+    return _change(messages, _requeue, chunk, progress, record)
 
 
 def discard(
-    messages: Messages, *, reason: str = "", chunk: int = CHUNK, progress: Progress | None = None
+    messages: Messages,
+    *,
+    reason: str = "",
+    chunk: int = CHUNK,
+    progress: Progress | None = None,
+    record: Record | None = None,
 ) -> Changed:
     """Discard the dead and pending messages among ``messages``, which unblocks later messages.
 
@@ -63,7 +78,7 @@ def discard(
     The retention period of a discarded message starts now.
     """
     line = discard_line(reason)
-    return _change(messages, lambda rows: _discard(rows, line), chunk, progress)
+    return _change(messages, lambda rows: _discard(rows, line), chunk, progress, record)
 
 
 def discard_line(reason: str) -> str:
@@ -71,7 +86,13 @@ def discard_line(reason: str) -> str:
     return f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
 
 
-def replay(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None) -> Changed:
+def replay(
+    messages: Messages,
+    *,
+    chunk: int = CHUNK,
+    progress: Progress | None = None,
+    record: Record | None = None,
+) -> Changed:
     """Make the published messages among ``messages`` pending, so that they are sent again.
 
     The messages keep their ids, so a consumer skips those that are still recorded in its inbox.
@@ -79,7 +100,7 @@ def replay(messages: Messages, *, chunk: int = CHUNK, progress: Progress | None 
     Their finished and dead deliveries to consumers and publishers are delivered again.
     """
     delivers = has_deliveries(every_message().db)
-    return _change(messages, lambda rows: _replay(rows, delivers), chunk, progress)
+    return _change(messages, lambda rows: _replay(rows, delivers), chunk, progress, record)
 
 
 def id_chunks(messages: Messages, size: int = CHUNK) -> Iterator[list[int]]:
@@ -102,6 +123,7 @@ def _change(
     change: Callable[[OutboxMessageQuerySet], int],
     chunk: int,
     progress: Progress | None,
+    record: Record | None,
 ) -> Changed:
     """Apply ``change`` to the messages in chunks. ``change`` returns the number of changed rows.
 
@@ -113,12 +135,15 @@ def _change(
     for ids in id_chunks(messages, chunk):
         rows = every_message().filter(id__in=ids)
 
-        def work(rows: OutboxMessageQuerySet = rows) -> tuple[int, int]:
+        def work(rows: OutboxMessageQuerySet = rows, size: int = len(ids)) -> tuple[int, int]:
             # Do not run at the same time as a claim. If a claim skipped these locked rows and this
             # transaction then rolled back, they would be published after their successors.
             with database.transaction_between_claims():
                 # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
-                return change(rows), len(rows.in_flight().values_list("id"))
+                counts = change(rows), len(rows.in_flight().values_list("id"))
+                if record is not None:
+                    record(Changed(*counts, max(size - sum(counts), 0)))
+                return counts
 
         changed_now, in_flight_now = database.retrying(work)
         changed, in_flight, seen = changed + changed_now, in_flight + in_flight_now, seen + len(ids)
@@ -237,11 +262,16 @@ class Action:
         return self.takes & Q(kind__in=kinds)
 
     def apply(
-        self, messages: Messages, *, reason: str = "", progress: Progress | None = None
+        self,
+        messages: Messages,
+        *,
+        reason: str = "",
+        progress: Progress | None = None,
+        record: Record | None = None,
     ) -> Changed:
         """Run the action, with one transaction for each chunk of messages."""
         given = {"reason": reason} if self.keeps_reason else {}
-        return self.run(messages, progress=progress, **given)
+        return self.run(messages, progress=progress, record=record, **given)
 
 
 _UNPUBLISHED = (Status.DEAD, Status.PENDING)

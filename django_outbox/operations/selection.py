@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from functools import reduce
 from operator import or_
+from typing import Any
 from uuid import UUID
 
 from django.db import connections
@@ -15,7 +16,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.clock import DatabaseNow, as_parameter
+from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.index_tags import has_one_of, stored_tags
 from django_outbox.operations.search import IndexRows, Match, Search, rows_of_time
@@ -192,7 +193,9 @@ class Selection:
         if self.message_ids:
             more = len(self.message_ids) - 3
             ids = ", ".join(map(str, self.message_ids[:3]))
-            yield "id", _("message id"), ids if more <= 0 else f"{ids} and {more:,} more"
+            if more > 0:
+                ids = _("%(ids)s and %(number)s more") % {"ids": ids, "number": f"{more:,}"}
+            yield "id", _("message id"), ids
         if self.correlation_id:
             yield "correlation", _("correlation id"), self.correlation_id
         if self.index_tags:
@@ -209,6 +212,27 @@ class Selection:
             value if name in named else f"{label} {value}" for name, label, value in self.parts()
         ]
         return ", ".join(parts) or _("all messages")
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the active filters as JSON values, from which ``from_json()`` restores them."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        return {name: _json_value(value) for name, value in values.items() if value}
+
+    @classmethod
+    def from_json(cls, values: dict[str, Any]) -> Selection:
+        """Return the selection that ``as_json()`` has described."""
+        readers: dict[str, Callable[[Any], Any]] = {
+            "statuses": lambda names: frozenset(map(Status, names)),
+            "state": MessageState,
+            "topics": tuple,
+            "since": datetime.fromisoformat,
+            "until": datetime.fromisoformat,
+            "message_ids": lambda ids: tuple(map(UUID, ids)),
+            "index_tags": tuple,
+        }
+        return cls(
+            **{name: readers[name](v) if name in readers else v for name, v in values.items()}
+        )
 
     def _conditions(self) -> Iterator[Q]:
         """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
@@ -274,3 +298,11 @@ class Selection:
         elif state is MessageState.SCHEDULED:
             pending = pending.filter(available_at__gt=DatabaseNow())
         return IndexRows(pending, MessageState.READY.index_order, is_by_id=False)
+
+
+def _json_value(value: object) -> object:
+    if isinstance(value, tuple | frozenset):
+        return [str(each) for each in value]
+    if isinstance(value, datetime):
+        return as_utc(value).isoformat()
+    return value if isinstance(value, int) else str(value)

@@ -34,7 +34,7 @@ def test_every_permission_has_its_row_and_no_other_is_shown() -> None:
 def test_the_numbers_are_the_real_ones() -> None:
     text = " ".join(PAGE.split())
     assert f"up to {lists.COUNTED:,}" in text
-    assert f"{actions.MOST:,} at a time" in text
+    assert f"at most {actions.MOST:,} matches" in text
     assert (CHUNK, "a thousand messages each" in text) == (1_000, True)
     assert (dashboard.SECONDS, "every five seconds" in text) == (5, True)
 

@@ -67,6 +67,14 @@ def one_in_every_state() -> dict[str, OutboxMessage]:
     }
 
 
+def to_the_end(client: Client, answer: Any) -> Any:
+    """Press Continue for as long as the answer is the page of an unfinished bulk action."""
+    while "progress" in answer.context and not answer.context["progress"]["is_over"]:
+        assert not answer.context["entry"].details
+        answer = client.post(answer.redirect_chain[-1][0], {"continue": ""}, follow=True)
+    return answer
+
+
 @pytest.fixture
 def browse(database: Any) -> Any:
     """A browser logged in as somebody with these permissions on messages, or on other models."""

@@ -18,7 +18,7 @@ from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.changes import Action, Changed
 from django_outbox.routing import Kind
 from tests.conftest import EVERY_DATABASE
-from tests.integration.admin.conftest import LIST, hours, in_flight, make
+from tests.integration.admin.conftest import LIST, hours, in_flight, make, to_the_end
 
 everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 REASON = "the queue is bound now"
@@ -222,25 +222,16 @@ def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(bro
 
 @everywhere
 @pytest.mark.parametrize("bound", ["admin.actions.MOST", "operations.search.ROWS_PER_QUERY"])
-def test_everything_is_done_in_parts_each_as_large_as_was_said(browse, monkeypatch, bound):
-    """Replayed messages are published again soon: the next part begins behind them, not with them."""
-    rows = [make(Status.PUBLISHED, topic="a.b") for _ in range(5)]
+def test_matches_beyond_those_that_were_counted_are_changed_too(browse, monkeypatch, bound):
+    for _ in range(5):
+        make(Status.PUBLISHED, topic="a.b")
     monkeypatch.setattr(f"django_outbox.{bound}", 2)
     monkeypatch.setattr("django_outbox.admin.actions.SECONDS", 0)
     client = browse("view", "replay")
-    query, replayed = "?state=published&topic=a.*", []
-    while query:
-        page = everything(client, "replay", query)
-        number = page.context["preview"].number
-        assert (number == 2) == ("The search reached its limit" in page.content.decode())
-        done = confirm(client, "replay", page)
-        assert f"{number} message{'' if number == 1 else 's'} replayed." in done.content.decode()
-        pending = OutboxMessage.objects.pending()
-        replayed += sorted(pending.values_list("pk", flat=True))
-        pending.update(status=Status.PUBLISHED, published_at=timezone.now())
-        there_is_more = "Repeat the action" in done.content.decode()
-        query = done.redirect_chain[-1][0].removeprefix(LIST) if there_is_more else ""
-    assert replayed == [row.pk for row in rows]
+    page = everything(client, "replay", "?state=published&topic=a.*")
+    assert (page.context["preview"].number, page.context["preview"].has_rest) == (2, True)
+    to_the_end(client, confirm(client, "replay", page))
+    assert OutboxMessage.objects.pending().count() == 5
 
 
 def test_the_page_names_the_command_that_does_all_of_it_at_once(browse, monkeypatch):

@@ -27,6 +27,7 @@ from tests.integration.admin.conftest import (
     in_flight,
     make,
     one_in_every_state,
+    to_the_end,
 )
 from tests.support import services
 from tests.support.threads import Worker, wait_for
@@ -198,7 +199,7 @@ def test_a_day_long_ago_is_found_at_once_however_many_messages_came_since(browse
     page = client.post(f"{LIST}act/replay/", {"filters": query})
     form = {**dict(page.context["chosen"].fields()), "confirmed": "1", "reason": "lost"}
     assert page.context["preview"].number == 3
-    client.post(f"{LIST}act/replay/", form)
+    to_the_end(client, client.post(f"{LIST}act/replay/", form, follow=True))
     assert [row.pk for row in rows if row.topic == "a.no20"] == sorted(
         OutboxMessage.objects.pending().values_list("pk", flat=True)
     )

@@ -1,0 +1,171 @@
+"""Start a bulk action, and show the page with its progress bar and its cancel button.
+
+The page's script posts one request for each step. Without JavaScript, the user presses a button instead.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+from uuid import UUID, uuid4
+
+from django.contrib import messages
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, JsonResponse
+from django.template.response import TemplateResponse
+from django.urls import reverse
+from django.utils.translation import gettext as _
+
+from django_outbox.databases.clock import as_utc
+from django_outbox.exceptions import OutboxError
+from django_outbox.models import AuditEntry, AuditOutcome
+from django_outbox.operations import bulk
+from django_outbox.operations.audit import ACTION_LABELS, Actor, new_entry, now
+from django_outbox.operations.selection import Selection
+
+if TYPE_CHECKING:
+    from django.contrib.admin import ModelAdmin
+
+#: A step starts no new chunk after this many seconds.
+SECONDS = 1.0
+#: The same limit for a step that the user starts with the button, because the browser has no JavaScript.
+SECONDS_BY_HAND = 3.0
+#: The page continues by itself only if the action was active this recently. Otherwise the user decides.
+_RECENT: Final = timedelta(minutes=1)
+
+
+class BulkAction(ABC):
+    """One kind of bulk action, as the user of one request may apply it.
+
+    :param admin: The admin that has the URL pattern ``<app>_<model>_progress`` for ``progress_page``.
+    :param code: The action's code in the audit log.
+    """
+
+    def __init__(self, admin: ModelAdmin[Any], request: HttpRequest, code: str) -> None:
+        self.admin, self.request, self.code = admin, request, code
+
+    @abstractmethod
+    def is_permitted(self) -> bool:
+        """Return whether the user may apply the action. This is checked before each step."""
+
+    @abstractmethod
+    def work(self, step: bulk.Step) -> bool:
+        """Do one step, and return whether the action is complete."""
+
+    @abstractmethod
+    def report(self, entry: AuditEntry) -> str:
+        """Return a sentence that says how much has been changed so far."""
+
+    @abstractmethod
+    def origin(self, entry: AuditEntry) -> str:
+        """Return the path of the page from which such an action is started."""
+
+    def start(
+        self,
+        plan: dict[str, Any],
+        selection: Selection | str,
+        *,
+        reason: str = "",
+        back: str,
+        write_admin_log: Callable[[], object],
+    ) -> HttpResponse:
+        """Do the first step. Redirect to ``back`` if that was all, or else to the progress page.
+
+        If the form's ``key`` has started an action already, that action is continued instead.
+        """
+        new = new_entry(self.code, selection, Actor.of_request(self.request), reason)
+        new.key = _key(self.request)
+        page = f"admin:{self.admin.opts.app_label}_{self.admin.opts.model_name}_progress"
+        address = reverse(page, args=[new.key], current_app=self.admin.admin_site.name)
+        entry, is_new = bulk.start(new, plan | {"page": address})
+        if (entry.action, entry.user_id, entry.tenant) != (new.action, new.user_id, new.tenant):
+            raise BadRequest("This form was already used for another action. Reload its page.")
+        if is_new:
+            try:
+                write_admin_log()
+            except Exception as error:
+                bulk.end(entry, AuditOutcome.FAILED, type(error).__name__)
+                raise
+        problem = self.advance(entry, SECONDS)
+        if problem and not entry.count:
+            bulk.end(entry, AuditOutcome.FAILED, problem)
+        if entry.outcome == AuditOutcome.UNFINISHED:
+            query = urlsplit(back).query
+            return HttpResponseRedirect(f"{address}?{query}" if query else address)
+        if entry.outcome != AuditOutcome.FAILED:
+            level = messages.SUCCESS if entry.count else messages.WARNING
+            self.admin.message_user(self.request, self.report(entry), level)
+        if entry.details:
+            self.admin.message_user(self.request, entry.details, messages.ERROR)
+        return HttpResponseRedirect(back)
+
+    def advance(self, entry: AuditEntry, seconds: float) -> str:
+        """Do one step and reload the entry. Return the problem that stopped the step, or ""."""
+        try:
+            bulk.advance(entry, self.work, seconds)
+        except OutboxError as error:
+            entry.refresh_from_db()
+            # The error is safe to show: it says how to fix the problem and contains no message data.
+            return str(error)
+        return ""
+
+
+def _key(request: HttpRequest) -> UUID:
+    try:
+        return UUID(request.POST["key"]) if "key" in request.POST else uuid4()
+    except ValueError:
+        raise BadRequest("The key of the form is not a valid UUID.") from None
+
+
+def progress_page(request: HttpRequest, key: UUID, offered: Iterable[BulkAction]) -> HttpResponse:
+    """Show a bulk action's progress. On POST, do the next step or cancel the action.
+
+    Only the user who started the action can continue it. Anybody who may apply such an action can cancel it.
+    """
+    entry = bulk.find(key)
+    action = next((each for each in offered if entry and each.code == entry.action), None)
+    if entry is None or action is None:
+        raise Http404
+    is_own, is_permitted = entry.user_id == str(request.user.pk), action.is_permitted()
+    if request.method == "POST":
+        is_cancelled = "cancel" in request.POST
+        if not is_permitted or not (is_own or is_cancelled):
+            raise PermissionDenied
+        if is_cancelled:
+            bulk.end(entry, AuditOutcome.CANCELLED, f"Cancelled by {request.user.get_username()}.")
+        elif "script" in request.POST:
+            problem = action.advance(entry, SECONDS)
+            return JsonResponse(_progress(action, entry) | {"problem": problem})
+        else:
+            action.advance(entry, SECONDS_BY_HAND)
+        return HttpResponseRedirect(request.get_full_path())
+    site, query = action.admin.admin_site, request.GET.urlencode()
+    is_recent = as_utc(now()) - as_utc(entry.updated_at) < _RECENT
+    context = site.each_context(request) | {
+        "opts": action.admin.opts,
+        "media": action.admin.media,
+        "title": ACTION_LABELS.get(entry.action, entry.action),
+        "entry": entry,
+        "progress": _progress(action, entry),
+        "can_continue": is_own and is_permitted,
+        "can_cancel": is_permitted,
+        "continues_at_once": is_recent and not entry.details,
+        "is_dangerous": entry.action.endswith(".discard"),
+        "back": action.origin(entry) + (f"?{query}" if query else ""),
+    }
+    request.current_app = site.name
+    return TemplateResponse(request, "admin/django_outbox/progress.html", context)
+
+
+def _progress(action: BulkAction, entry: AuditEntry) -> dict[str, Any]:
+    is_busy = entry.busy_until is not None and as_utc(entry.busy_until) > as_utc(now())
+    waiting = _("Another request is working on this action.") if is_busy else ""
+    return {
+        "text": f"{action.report(entry)} {waiting}".strip(),
+        "percent": bulk.percent_done(entry),
+        "is_over": entry.outcome != AuditOutcome.UNFINISHED,
+        "is_busy": is_busy,
+    }
