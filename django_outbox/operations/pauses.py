@@ -11,7 +11,7 @@ from django.db import connections
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.claims import _storable
-from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, as_utc, read_clock
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
 from django_outbox.operations.audit import Actor, audited
@@ -70,12 +70,12 @@ def pause(
                 ends_at=ends_at,
             )
             _end_pauses(pauses.filter(kind=kind, name=name).exclude(pk=new.pk))
-            return pauses.get(pk=new.pk)
+            return _with_aware_times(pauses.get(pk=new.pk))
 
     with audited("pause", f"{kind.value} {name}", by=actor, reason=reason) as entry:
         stored = database.retrying(write)
         entry.count = 1
-    logger.warning(
+    logger.info(
         "%s paused the %s %s%s.",
         *(
             actor.name,
@@ -125,7 +125,7 @@ def resume(
         entry.count = ended = database.retrying(write)
     if not ended:
         return False
-    logger.warning(
+    logger.info(
         "%s resumed the %s %s.",
         *(actor.name, kind.value, name),
         extra={"event": "resumed", "target": f"{kind.value} {name}"},
@@ -138,7 +138,8 @@ def active_pauses() -> list[Pause]:
 
     Each has the attributes ``kind``, ``name``, ``paused_by``, ``reason``, ``paused_at`` and ``ends_at``.
     """
-    return list(Pause.objects.using(outbox_alias()).active().order_by("id"))
+    pauses = Pause.objects.using(outbox_alias()).active().order_by("id")
+    return [_with_aware_times(each) for each in pauses]
 
 
 def older_relays(stored: Pause) -> list[str]:
@@ -147,6 +148,14 @@ def older_relays(stored: Pause) -> list[str]:
         return []
     relays = RelayProcess.objects.using(stored._state.db).without("pauses")
     return list(relays.order_by("name").values_list("name", flat=True))
+
+
+def _with_aware_times(stored: Pause) -> Pause:
+    """Give the times a zone. Without ``USE_TZ``, Django would take the stored UTC for local time."""
+    connection = connections[stored._state.db or outbox_alias()]
+    stored.paused_at = as_moment(stored.paused_at, connection)
+    stored.ends_at = stored.ends_at and as_moment(stored.ends_at, connection)
+    return stored
 
 
 def _end_pauses(pauses: PauseQuerySet) -> int:

@@ -45,7 +45,8 @@ class Command(PauseCommand):
         if not target:
             if options["reason"] or until is not None:
                 raise CommandError("Say what to pause, with --topic, --consumer or --queue.")
-            self.stdout.write("\n".join(self.listing()) or "Nothing is paused.")
+            for line in list(self.listing()) or ["Nothing is paused."]:
+                self.stdout.write(line)
             return
         if not options["reason"]:
             raise CommandError("Say why, with --reason. Other operators will see it.")

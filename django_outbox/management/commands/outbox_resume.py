@@ -28,5 +28,5 @@ class Command(PauseCommand):
             self.stdout.write(f"Resumed the {kind} {name}.")
         else:
             self.stdout.write(f"The {kind} {name} was not paused.")
-        if remaining := list(self.listing()):
-            self.stdout.write("\n".join(["Still paused:", *remaining]))
+        for line in self.listing():
+            self.stdout.write(f"Still paused: {line}")

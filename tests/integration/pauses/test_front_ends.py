@@ -153,3 +153,9 @@ def test_the_pages_of_messages_show_no_shifted_time():
         content = client.get(address).content.decode()
         assert "order.placed" in content
         assert f"{message.available_at:%Y-%m}" not in content
+
+
+def test_each_pause_is_listed_on_its_own_line():
+    for topic in ("order.placed", "order.paid"):
+        pause(topic=topic, **WHO)
+    assert len(command("outbox_pause")[0].splitlines()) == 2
