@@ -25,7 +25,10 @@ from django_mongodb_backend.schema import DatabaseSchemaEditor
 
 
 class Method(Enum):
-    """A method of the backend that is wrapped: its class, its name, and the parameters that the wrapper expects."""
+    """The methods of django-mongodb-backend that this app wraps.
+
+    Each value holds the class, the method's name and the parameters that the wrapper expects.
+    """
 
     # sessions.py: the options of transactions, and failed commits.
     START_TRANSACTION = DatabaseWrapper, "start_transaction_mongo", ()
@@ -47,7 +50,10 @@ _installed: set[tuple[Method, Callable[..., Any]]] = set()
 
 
 def wrap(method: Method, wrapper: Callable[..., Any]) -> None:
-    """Replace the method with ``wrapper(self, wrapped, *args, **kwargs)``. Each wrapper is installed only once."""
+    """Patch a backend method to call ``wrapper(self, wrapped, *args, **kwargs)`` instead.
+
+    ``wrapped`` is the previous implementation. Installing the same wrapper again does nothing.
+    """
     if (method, wrapper) in _installed:
         return
     _installed.add((method, wrapper))
@@ -89,7 +95,7 @@ def pipeline_of(rows: QuerySet[Any, Any]) -> list[dict[str, Any]]:
 
 
 def match_of(rows: QuerySet[Any, Any]) -> list[dict[str, Any]]:
-    """Return the ``$match`` stage of the queryset's filters, or no stage if it has none."""
+    """Return the queryset's filters as a list of one ``$match`` stage, or [] if it has none."""
     compiler: Any = rows.query.get_compiler(rows.db)
     where: Any = rows.query.where
     try:
@@ -99,7 +105,7 @@ def match_of(rows: QuerySet[Any, Any]) -> list[dict[str, Any]]:
 
 
 def expression_of(model: type[Model], expression: Any, connection: Any) -> Any:
-    """Return a Django expression over the model's own fields as an aggregation expression."""
+    """Translate a Django expression on the model's own fields to a MongoDB aggregation expression."""
     query = Query(model, alias_cols=False)
     resolved = expression.resolve_expression(query, allow_joins=False)
     return resolved.as_mql(query.get_compiler(connection=connection), connection, as_expr=True)

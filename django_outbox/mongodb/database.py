@@ -79,9 +79,10 @@ class HeldElsewhere(OperationalError):
         self.max_wait = max_wait
 
     def has_error_label(self, label: str) -> bool:
-        """Return whether the error has the label, as pymongo's errors do.
+        """Return whether this error has the given MongoDB error label, as pymongo's errors do.
 
-        This error always has the label that says that the transaction can be retried.
+        Its only label is ``TransientTransactionError``, which means that the transaction can be
+        retried.
         """
         return label == "TransientTransactionError"
 
@@ -91,12 +92,13 @@ class HeldByWorker(HeldElsewhere):
 
 
 class _Thread(threading.local):
-    #: The ids of the messages that ``savepoint()`` has to delete if its block raises an exception.
+    #: The ids of the outbox rows inserted inside ``savepoint()``, which deletes them if its block
+    #: raises an exception. It is None outside such a block.
     inserted: list[int] | None = None
 
 
 class MongoDB(Database):
-    """The operations for MongoDB 6.0 and later, on a replica set or a sharded cluster."""
+    """The outbox's database operations for MongoDB 6.0 or later (replica set or sharded)."""
 
     vendor = "mongodb"
 
@@ -126,7 +128,10 @@ class MongoDB(Database):
 
     @property
     def has_transactions(self) -> bool:
-        """Ask the server whether it supports transactions. A standalone server does not."""
+        """Whether the server supports transactions, which a standalone server does not.
+
+        Reading this property queries the server.
+        """
         with database_errors():
             hello = compat.client_of(self.connection).admin.command("hello")
         return "setName" in hello or hello.get("msg") == "isdbgrid"
@@ -338,7 +343,11 @@ class MongoDB(Database):
         return [[document[column] for column in CLAIMED_COLUMNS] for document in documents]
 
     def _take_turn(self) -> datetime:
-        """Block all other claims until this transaction ends, and return the server's time."""
+        """Take the lock that lets one relay claim at a time, and return the server's time.
+
+        The lock is held until this transaction ends. Raise ``HeldElsewhere`` if another transaction
+        has it.
+        """
         try:
             with database_errors():
                 found = self._collection(STATE).find_one_and_update(
@@ -418,7 +427,7 @@ class MongoDB(Database):
             return read_clock(self.alias)
 
     def _claimable(self, limits: Limits) -> Any:
-        """Return the messages that a claim with these limits may take, ignoring their due times."""
+        """Return the pending messages that a relay may claim, whether or not they are due yet."""
         free = self._queryset.pending().not_leased().filter(kind__in=limits.kinds)
         free = free.filter(selected(limits.topics), selected(limits.reachable))
         if limits.only:
@@ -511,7 +520,7 @@ class MongoDB(Database):
         return [tuple(each[column] for column in columns) for each in found]
 
     def _aggregate(self, parts: Sequence[QuerySet[Any, Any]], *stages: dict[str, Any]) -> list[Any]:
-        """Run the aggregation stages on the combined results of the querysets."""
+        """Run the pipeline stages on the union of the querysets, and return the documents."""
         first, *others = map(compat.pipeline_of, parts)
         name = parts[0].model._meta.db_table
         unions = [{"$unionWith": {"coll": name, "pipeline": each}} for each in others]
@@ -614,7 +623,8 @@ _NEW_ATTEMPTS = {
     ],
     "default": 1,
 }
-#: The MongoDB equivalent of ``COUNT_ATTEMPT`` in databases/claims.py.
+#: The update that counts an attempt when a message is claimed. It is the MongoDB equivalent of
+#: ``COUNT_ATTEMPT`` in databases/claims.py.
 _COUNT_ATTEMPT: dict[str, Any] = {
     "attempts": {"$add": ["$attempts", {"$switch": _NEW_ATTEMPTS}]},
     "last_error": {"$cond": [_WAS_SETTLED, "$last_error", SUSPECT]},
@@ -626,7 +636,10 @@ _EXPIRED = [{"$set": {"status": "discarded", "last_error": EXPIRED_REASON, **_LE
 
 
 def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
-    """Return the update pipeline that records a failed attempt, like ``FAILED`` in claims.py."""
+    """Return the update that records a failed attempt to publish a message.
+
+    The message is scheduled for a retry or marked as dead, as by ``FAILED`` in claims.py.
+    """
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
     changes["last_cause"] = {"$literal": message.cause}
     if message.delay is None:
@@ -642,7 +655,7 @@ def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
 
 
 def _hold(state: Any, key: str, token: str) -> bool:
-    """Acquire or renew a lock. Return False if another process holds it."""
+    """Acquire or renew the lock ``key`` for ``token``. Return False if it has another owner."""
     is_free = {"$lte": [{"$ifNull": ["$until", "$$NOW"]}, "$$NOW"]}
     is_mine = {"$or": [is_free, {"$eq": ["$token", token]}]}
     until = {"$add": ["$$NOW", round(_LOCK_LEASE * 1000)]}

@@ -26,7 +26,7 @@ from django_outbox.mongodb.sessions import database_errors, durable_write_concer
 
 #: The apps whose collections this module manages.
 APPS = ("django_outbox", "django_outbox.encryption")
-#: The collection that stores the last message id and the locks.
+#: The name of the collection that stores the last message id and the locks.
 STATE = "django_outbox_state"
 
 
@@ -34,7 +34,11 @@ STATE = "django_outbox_state"
 
 
 def install() -> None:
-    """Wrap the methods with which the backend finds collections and inserts into them."""
+    """Patch django-mongodb-backend so that it handles this package's collections safely.
+
+    They get durable read and write options, ``flush`` empties them, and failed inserts raise
+    Django's exceptions.
+    """
     compat.wrap(compat.Method.GET_COLLECTION, _get_collection)
     compat.wrap(compat.Method.MIGRATABLE_MODELS, _models_with_collections)
     compat.wrap(compat.Method.INSERT, _insert)
@@ -125,7 +129,7 @@ def _index(model: Any, name: str, fields: Any, *, unique: bool = False) -> Index
 
 
 class Numbers(NamedTuple):
-    """The first of a range of consecutive ids for new outbox rows, and the server's current time."""
+    """The result of reserving ids for new rows: the first id, and the server's current time."""
 
     first: int
     now: datetime
@@ -157,7 +161,7 @@ def take_numbers(connection: Any, count: int) -> Numbers:
 
 
 def defaults(model: Any, connection: Any) -> dict[str, Any]:
-    """Return the stored default value of each column, except for the id and the timestamps."""
+    """Return each column's default value as stored in MongoDB, except the id and "now" defaults."""
     return {
         field.column: field.get_db_prep_save(_default(field), connection)
         for field in model._meta.local_concrete_fields
@@ -207,7 +211,10 @@ def keep_id(sender: type[Model], instance: Any, **kwargs: Any) -> None:
 def _computed(
     model: type[Model], expressions: Mapping[str, Any], connection: Any
 ) -> dict[str, Any]:
-    """Evaluate the expressions on the server. They must not refer to fields of a document."""
+    """Evaluate Django expressions such as ``Now()`` on the server, and return the values by name.
+
+    The expressions must not refer to fields of a document.
+    """
     members = {
         name: compat.expression_of(model, expression, connection)
         for name, expression in expressions.items()

@@ -23,9 +23,10 @@ EVERYTHING = ~NOTHING
 
 
 def selected(selection: TopicSelection) -> Q:
-    """Return a filter for the messages whose topic is in the selection.
+    """Return a ``Q`` filter for the messages whose topic the selection includes.
 
-    The first rule of the selection that matches a topic decides.
+    The selection is a list of topic patterns that each include or exclude topics. The first
+    matching pattern decides.
     """
     found = EVERYTHING if selection.default else NOTHING
     for pattern, is_chosen in reversed(selection.rules):
@@ -44,7 +45,9 @@ class BusyAggregates:
 
     heads: dict[tuple[str, str], int] = field(default_factory=dict)
     unroutable: dict[tuple[str, str, str], int] = field(default_factory=dict)
-    """The first unroutable message per aggregate and topic. It blocks only its own topic."""
+    """The id of the first unroutable message for each (aggregate type, aggregate id, topic). It
+    blocks only that aggregate's messages with the same topic.
+    """
 
     @classmethod
     def among(
@@ -55,7 +58,12 @@ class BusyAggregates:
         *,
         unroutable_apart: bool,
     ) -> BusyAggregates:
-        """Find the busy aggregates in the queryset ``messages``."""
+        """Find the aggregates in ``messages`` whose later messages must wait for an earlier one.
+
+        Pending messages with a topic in ``unordered`` block nothing. Dead messages block only if
+        their topic is in ``blocking``. If ``unroutable_apart`` is true, an unroutable message
+        blocks only its own topic.
+        """
         busy = cls()
         ordered = messages.exclude(aggregate_id="")
         dead = set()
@@ -83,7 +91,7 @@ class BusyAggregates:
 
     @property
     def lets_pass(self) -> Q:
-        """Return a filter for the ordered messages that do not have to wait for an earlier one."""
+        """A ``Q`` filter for the messages that no earlier message of their aggregate blocks."""
         first = Q(attempts__gt=0, id__in=[*self.heads.values(), *self.unroutable.values()])
         return first | (Q(attempts=0) & ~self._of_these)
 

@@ -58,17 +58,21 @@ def _is_duplicate(error: PyMongoError) -> bool:
 
 
 def install() -> None:
-    """Wrap the methods with which the backend starts and commits a transaction."""
+    """Patch django-mongodb-backend to make transactions durable and to handle failed commits."""
     compat.wrap(compat.Method.START_TRANSACTION, _start_transaction)
     compat.wrap(compat.Method.COMMIT, _commit)
 
 
 def durable_write_concern(connection: Any) -> WriteConcern:
-    """Return the connection's write concern, raised to "majority" if a failover could undo its writes."""
+    """Return a write concern under which acknowledged writes survive a failover.
+
+    It is the connection's own write concern, raised to "majority" if that is weaker.
+    """
     client = compat.client_of(connection)
     options = client.write_concern.document
     copies = options.get("w", 1)
-    # A name is "majority" or a rule that the replica set's owner has defined.
+    # If "w" is a string, it is "majority" or a custom rule of the replica set, and is left
+    # unchanged.
     if isinstance(copies, int):
         members = len(client.topology_description.server_descriptions())
         if copies <= max(1, members // 2):
@@ -77,9 +81,9 @@ def durable_write_concern(connection: Any) -> WriteConcern:
 
 
 def _start_transaction(connection: Any, start: Callable[[Any], None]) -> None:
-    """Start a transaction that runs on the primary and survives a failover, whatever the connection's options are.
+    """Start a transaction that runs on the primary and survives a failover.
 
-    The backend passes no options, so pymongo would use those of the client.
+    The backend passes no options, so pymongo would use those of the client, which may be weaker.
     """
     if compat.session_of(connection) is not None:
         return

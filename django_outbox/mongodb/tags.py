@@ -18,7 +18,10 @@ from django_outbox.mongodb import compat
 
 
 def install() -> None:
-    """Wrap the methods with which the backend writes. Nothing changes for models without encrypted fields."""
+    """Patch django-mongodb-backend so that writing an encrypted field also writes its blind index.
+
+    Nothing changes for models without encrypted fields.
+    """
     compat.wrap(compat.Method.EXECUTE_INSERT, _execute_insert)
     compat.wrap(compat.Method.INSERT, _insert)
     compat.wrap(compat.Method.UPDATE, _update)
@@ -27,7 +30,7 @@ def install() -> None:
 
 
 class _Inserted:
-    """A wrapper for an encrypted field that never passes an expression to the backend.
+    """A stand-in for an encrypted field during an insert, which hands the backend only literals.
 
     The backend would reject the expression with an error that shows the plaintext values in it.
     """
@@ -73,7 +76,7 @@ def _insert(
 
 
 def _returned(field: Any, document: dict[str, Any], connection: Any) -> Any:
-    """Return the value to set on the instance after an insert.
+    """Return the value of ``field`` from an inserted document, for Django to set on the instance.
 
     Since version 6.0, Django also requests the fields that were assigned an expression.
     """
