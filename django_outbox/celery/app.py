@@ -30,7 +30,8 @@ from django_outbox.routing import CELERY_TASKS, Kind, Route
 
 #: The base classes that Celery itself gives to tasks.
 _STOCK_TASKS = ("celery.app.task:Task", "celery.contrib.django.task:DjangoTask")
-#: The app that sends its task calls through the outbox, and the file and line that set this up.
+#: Maps the app that sends its task calls through the outbox to the file and line that set it up. It
+#: has at most one entry.
 _installed: dict[Celery, tuple[str, int]] = {}
 
 
@@ -83,7 +84,10 @@ def send_through_outbox(app: Celery) -> None:
 
 
 def send_heartbeats() -> None:
-    """Make a Celery worker that starts in this process report to the dashboard, and move dead letters."""
+    """Make Celery workers that start in this process send heartbeats for the dashboard.
+
+    They also run the thread that moves dead letters from the broker to the database.
+    """
     worker_init.connect(_add_heartbeat_steps)
 
 
@@ -116,7 +120,7 @@ class _SendsThroughOutbox:
 
 
 class OutboxAMQP(_SendsThroughOutbox, AMQP):
-    """The class of ``app.amqp`` if the app does not define a custom one."""
+    """Celery's ``app.amqp`` class, extended to send task messages through the outbox."""
 
 
 def _through_outbox(amqp_cls: Any) -> Any:
@@ -138,13 +142,16 @@ def _send_task_message(app: Any, send: Any, *args: Any, **options: Any) -> Any:
 
 @worker_process_init.connect
 def _adapt_copied_app(**kwargs: Any) -> None:
-    """Adapt the tasks of a spawned pool process, whose app is a copy with a new task registry."""
+    """Add the outbox's task methods in a worker process that was spawned instead of forked.
+
+    Such a process has a copy of the app, whose tasks are registered again without those methods.
+    """
     if uses_outbox(current_app):
         compat.for_every_task(current_app, adapt)
 
 
 def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
-    """Report an error if ``django_outbox`` is missing from ``INSTALLED_APPS``.
+    """Return a warning if ``django_outbox`` is missing from ``INSTALLED_APPS``.
 
     The library's other system checks do not run in that case.
     """

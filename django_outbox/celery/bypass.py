@@ -1,4 +1,7 @@
-"""Decide which task calls bypass the outbox, and report those that do."""
+"""Decide which Celery task calls go straight to the broker instead of through the outbox.
+
+Such calls are counted in a metric and logged.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,8 @@ logger = logging.getLogger("django_outbox.contrib.celery")
 #: These tasks always bypass the outbox. If beat runs the relay, a stored call of the relay task
 #: would never be sent.
 _OWN_TASKS: Final = "django_outbox.tasks.*"
-#: The maximum number of task names to report. ``send_task`` accepts any name, and each name adds a
-#: time series to the metrics.
+#: The maximum number of different task names in the bypass metric. Further names are reported as
+#: "other", because ``send_task`` accepts any name and each one adds a time series.
 _MAX_NAMES: Final = 500
 
 
@@ -91,7 +94,7 @@ def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | 
     return Bypass.OUTSIDE_TRANSACTION
 
 
-#: The reasons that were logged, by task name.
+#: The bypass reasons that this process has already logged, by task name.
 _logged: dict[str, set[Bypass]] = {}
 
 

@@ -48,9 +48,11 @@ logger = logging.getLogger("django_outbox.contrib.celery")
 #: for each of 28 delay queues.
 _DELAY: Final = re.compile(rf"^(?:[01]\.){{{MAX_LEVEL + 1}}}")
 _DELAYED_EXCHANGE: Final = level_name(MAX_LEVEL)
-#: The cause in the receipt of a call that waits for the declaration of its own queue.
+#: The ``Receipt.cause`` of a task message that was not sent because its queue has to be declared
+#: first.
 _UNDECLARED: Final = "undeclared"
-#: How many declarations are remembered. Forgetting one only repeats it.
+#: The maximum size of the sets that remember which queues were declared. A full set is cleared,
+#: which only causes declarations to be repeated.
 _MAX_REMEMBERED: Final = 10_000
 #: The timeout in seconds for declaring queues or sending monitoring events. It limits both each
 #: step and the total.
@@ -58,15 +60,22 @@ _TIMEOUT: Final = 4
 
 
 class CallPublisher(TaskPublisher):
-    """Publishes stored Celery task calls. ``send_through_outbox`` configures it."""
+    """The publisher with which the relay sends stored Celery task calls to the broker.
+
+    ``send_through_outbox`` configures it.
+    """
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         timeout = seconds(options.get("CONFIRM_TIMEOUT", DEFAULT_CONFIRM_TIMEOUT))
         super().__init__(alias, CeleryOptions({}, app=options["APP"], confirm_timeout=timeout))
         self._declared: set[str] = set()
-        """The values of ``StoredCall.declare`` that RabbitMQ has answered."""
+        """The queue definitions (``StoredCall.declare``) that RabbitMQ has already accepted or
+        refused, and that need not be declared again.
+        """
         self._redeclared: set[UUID] = set()
-        """The calls whose queues were declared after the call was returned. This is done once per call."""
+        """The ids of the messages whose queue was declared because RabbitMQ returned them as
+        unroutable. This is tried only once for each message.
+        """
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
@@ -103,7 +112,11 @@ class CallPublisher(TaskPublisher):
         ]
 
     def call_of(self, message: Message) -> TaskCall | Receipt:
-        """Return the stored task call, or a receipt if it has expired or cannot be sent now."""
+        """Return the task message to send for an outbox row, or a receipt that says why not.
+
+        A receipt is returned if the task has expired, cannot be decrypted, or needs a queue that
+        has not been declared yet.
+        """
         try:
             call = stored_call(message)
         except EncryptionError as error:
@@ -196,11 +209,11 @@ def _declare_entity(app: Any, entity: Entity) -> None:
 
 
 def _run_with_timeout(work: Callable[[], None], seconds: float) -> None:
-    """Run ``work`` in a thread, and wait for at most ``seconds`` or ``_TIMEOUT``, whichever is
-    less.
+    """Run ``work`` in a background thread, and stop waiting for it after a timeout.
 
-    kombu has no overall timeout, and another relay may send the same messages once the lease has
-    expired. This function never raises, because the messages have already been sent.
+    The timeout is ``seconds`` or ``_TIMEOUT``, whichever is less. kombu has no overall timeout, and
+    another relay may send the same messages once the lease has expired. This function never raises,
+    because the messages have already been sent.
     """
     thread = threading.Thread(target=work, daemon=True)
     with suppress(RuntimeError):  # The thread could not be started.
@@ -219,9 +232,10 @@ def _send_task_sent_events(app: Any, calls: Iterable[StoredCall]) -> None:
 
 
 def _address(call: StoredCall, declare: tuple[Entity, ...]) -> TaskRoute:
-    """Return the exchange and routing key of the call.
+    """Return the exchange and routing key to which a stored task message must be sent.
 
-    Celery's routing for delayed delivery is removed, because the call already waited in the outbox.
+    Celery's routing for delayed delivery is removed, because the message already waited in the
+    outbox.
     """
     if call.exchange == _DELAYED_EXCHANGE:
         return TaskRoute(

@@ -133,7 +133,7 @@ class _CapturingProducer(Producer):
         self.events = SimpleNamespace(publish=self._keep_event)
 
     def maybe_declare(self, entity: Any, retry: bool = False, **policy: Any) -> bool:
-        """Record the queue or exchange, so that the relay can declare it."""
+        """Record the queue or exchange instead of declaring it, so that the relay declares it."""
         if isinstance(entity, Queue | Exchange):
             self.declared.append(entity)
         return False
@@ -147,7 +147,7 @@ class _CapturingProducer(Producer):
         headers: Mapping[str, Any] | None = None,
         properties: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
-        """Build the message, as a kombu channel does, but with a base64 body for JSON."""
+        """Build the message as a kombu channel does, with a base64 body so that it fits in JSON."""
         raw = body.encode(content_encoding or "utf-8") if isinstance(body, str) else body
         given = {
             "priority": priority,
@@ -161,7 +161,10 @@ class _CapturingProducer(Producer):
         }
 
     def basic_publish(self, message: dict[str, Any], **options: Any) -> None:
-        """Capture the message. Raise ``UnsendableMessage`` if RabbitMQ could never accept it."""
+        """Keep the message for the outbox instead of sending it.
+
+        Raise ``UnsendableMessage`` if RabbitMQ could never accept it.
+        """
         broker: Any = self.connection
         if broker.transport.driver_type == "amqp":
             encoded(message["headers"], message["properties"])
@@ -263,7 +266,9 @@ class StoredCall:
     exchange: str
     routing_key: str
     queue: str | None
-    """The queue that Celery would have declared before it sent the message."""
+    """The name of the queue that Celery would have declared before sending, if the app's settings
+    define that queue. Otherwise None.
+    """
     is_mandatory: bool
     """Whether the message must reach a queue. It is false for a broadcast, which may reach none."""
     expires: datetime | None
@@ -273,11 +278,13 @@ class StoredCall:
     sent_event: dict[str, Any] | None = field(default=None, repr=False)
     """The fields of Celery's ``task-sent`` event, if ``task_send_sent_event`` is on."""
     declare: str = ""
-    """The queues and exchanges that only the call defines, as ``declarations.to_text`` stores them."""
+    """The definitions, as JSON text, of queues and exchanges that the caller passed to
+    ``apply_async`` and that are not in the app's settings. The relay declares them.
+    """
 
 
 def stored_call(message: Message) -> StoredCall:
-    """Return the task call that is stored in the message.
+    """Read the Celery task message from an outbox message, decrypting it if necessary.
 
     Raise ``EncryptionError`` if the call is encrypted and cannot be decrypted.
     """

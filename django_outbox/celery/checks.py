@@ -19,7 +19,7 @@ from django_outbox.routing import Kind
 
 #: The packages whose task classes take a lock when a task is called.
 _LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
-#: A line of code that makes an app send its calls through the outbox.
+#: Matches a line of source code that calls ``OutboxCelery(`` or ``send_through_outbox(``.
 _SET_UP: Final = re.compile(r"^[^#\n]*\b(?:OutboxCelery|send_through_outbox)\(", re.MULTILINE)
 
 

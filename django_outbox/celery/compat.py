@@ -20,7 +20,7 @@ from celery.worker import state
 
 
 def forget_cached_classes(app: Any) -> None:
-    """Make the app build ``app.amqp`` and ``app.Task`` again, from its current classes."""
+    """Clear the cached ``app.amqp`` and ``app.Task``, so that newly set classes take effect."""
     for name in ("amqp", "Task"):
         app.__dict__.pop(name, None)
 
@@ -66,7 +66,10 @@ def _encode(kind: str, value: Any) -> bytes:
 
 
 def visibility_timeout(connection: Any) -> float:
-    """Return the seconds after which the broker redelivers a message, or 0 if it has no such limit."""
+    """Return the seconds after which the broker redelivers an unacknowledged message, or 0.
+
+    Zero means that the broker has no such timeout.
+    """
     channel = connection.transport.Channel
     candidates = (
         connection.transport_options.get("visibility_timeout"),
@@ -101,7 +104,7 @@ def guard_consumer(
     on_message: Callable[[Callable[[Any], Any], Any], Any],
     on_decode_error: Callable[[Any, Exception], None],
 ) -> None:
-    """Pass every message that the worker receives through the given callbacks.
+    """Install callbacks that inspect each message a worker receives before Celery handles it.
 
     :param consumer: The Celery consumer object that a bootstep receives.
     :param on_message: Called with Celery's own handler and the message.
@@ -114,7 +117,7 @@ def guard_consumer(
 
 
 def reconnect_on_channel_errors(consumer: Any) -> None:
-    """Make the consumer reconnect after a channel error, instead of ending the worker."""
+    """Make a Celery worker reconnect to the broker after a channel error instead of exiting."""
     consumer.connection_errors += consumer.channel_errors
 
 
@@ -124,7 +127,11 @@ def knows_task(consumer: Any, name: str) -> bool:
 
 
 class IgnoresStoredSuccess:
-    """A mixin for Celery's ``Request`` that ignores a stored result when a pool process dies."""
+    """A ``Request`` mixin that makes Celery redeliver a task whose pool process died.
+
+    Celery 5.7 would acknowledge the message if the result backend has a success under the same task
+    id, but that result may belong to another task.
+    """
 
     def _success_was_stored(self) -> bool:
         """Return False, so that Celery 5.7 does not acknowledge the message of a dead process."""
@@ -132,7 +139,7 @@ class IgnoresStoredSuccess:
 
 
 def running_and_waiting() -> tuple[list[Any], int]:
-    """Return the requests that this worker is running, and the number that wait for a free process."""
+    """Return the worker's running tasks, and the number of tasks waiting for a free process."""
     from celery.worker import state
 
     while True:

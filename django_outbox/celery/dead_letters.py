@@ -1,4 +1,4 @@
-"""The bootstep with which a Celery worker moves dead letters from the broker to the table."""
+"""A Celery worker extension that moves dead letters from the broker into the database."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _STOP: Final = "django_outbox.relay.process.Stop"
 
 
 class MovesDeadLetters(bootsteps.StartStopStep):
-    """A worker bootstep that runs the mover in a thread of the worker's main process."""
+    """A Celery bootstep that moves dead letters from the broker into the database.
+
+    The work is done by a thread of the worker's main process.
+    """
 
     requires = ("celery.worker.components:Pool",)
 

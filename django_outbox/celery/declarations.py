@@ -1,4 +1,4 @@
-"""Queues and exchanges that a task call declares, stored as text so that the relay can declare them."""
+"""Convert kombu queues and exchanges to and from JSON, so that the relay can declare them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def to_text(entities: Iterable[Any]) -> str:
 
 
 def from_text(text: str) -> tuple[Entity, ...]:
-    """Return the queues and exchanges that ``to_text`` stored."""
+    """Rebuild kombu queues and exchanges from the JSON that ``to_text`` returned."""
     return tuple(
         _queue(each["queue"]) if "queue" in each else Exchange(**each["exchange"])
         for each in json.loads(text)

@@ -100,7 +100,10 @@ class TaskMessage:
 
 
 def task_for(tasks: Mapping[str, str], topic: str) -> str | None:
-    """Return the task name of the first pattern that matches the topic, or None."""
+    """Return the name of the task that handles the topic, or None if there is none.
+
+    ``tasks`` maps topic patterns to task names. The first matching pattern is used.
+    """
     return next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
 
 

@@ -1,7 +1,8 @@
-"""The bootsteps that make a Celery worker send heartbeats.
+"""The Celery bootsteps that report a worker's state and task results to the dashboard.
 
-The worker's main process writes them, because it holds the connection to the broker and outlives the pool's
-processes. Whichever process runs a task sends it the result as a datagram, which never blocks.
+The worker's main process writes these heartbeats, because it holds the connection to the broker and
+outlives the pool's processes. A process that has run a task sends the outcome to the main process
+through a datagram socket, which never blocks.
 """
 
 from __future__ import annotations
@@ -26,26 +27,31 @@ from django_outbox.rabbitmq.topology import topology
 from django_outbox.signals import consumer_failed
 
 _DATAGRAM_BYTES: Final = 8192
-#: The characters of a failure's reason that fit into a datagram, however they are escaped.
+#: The maximum length of a failure's reason. It is short enough to fit into a datagram even if every
+#: character is escaped.
 _REASON_LENGTH: Final = 200
 
 
 class _WorkerActivity(Activity):
-    """The activity of a worker whose tasks may run in other processes."""
+    """The task counts and running times that a Celery worker reports in its heartbeats."""
 
     def __init__(self) -> None:
         super().__init__("celery")
         self.queues: dict[str, str] = {}
-        """The name of each consumed queue, by its name and by its routing key."""
+        """Maps a routing key or queue name to the queue name under which tasks are reported."""
         self._running_since: dict[str, float] = {}
         self._busy_from: float | None = None
 
     def queue_of(self, routing_key: str | None) -> str:
-        """Return the queue that a task came from. Celery does not tell it, so fall back on the first."""
+        """Return the name of the queue that a task with this routing key came from.
+
+        Celery does not report the queue, so an unknown routing key is attributed to the worker's
+        first queue.
+        """
         return self.queues.get(routing_key or "") or next(iter(self.queues.values()), "celery")
 
     def reports(self) -> list[Report]:
-        """Return the counts, and add the running times that the main process observes."""
+        """Return the heartbeat data for each queue and task: counts and current running times."""
         now = monotonic()
         running, waiting = compat.running_and_waiting()
         self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}
@@ -71,7 +77,7 @@ def _name_of(task: Any) -> str:
 
 
 class SendsHeartbeats(bootsteps.StartStopStep):
-    """A worker bootstep that counts the results of tasks and keeps the heartbeat running."""
+    """A Celery bootstep that sends the worker's heartbeats, with counts of task outcomes."""
 
     requires = ("celery.worker.components:Pool",)
 
@@ -81,7 +87,11 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         self._failure = threading.local()
 
     def create(self, worker: Any) -> None:
-        """Open the sockets and connect the signals before the pool starts, so that its processes inherit them."""
+        """Set up the socket through which pool processes report the outcome of each task.
+
+        This runs before the pool starts, so that its processes inherit the socket and the signal
+        receivers.
+        """
         self._activity = worker.outbox_activity = _WorkerActivity()
         self._reading, self._writing = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._running.enter_context(self._writing).setblocking(False)
@@ -131,7 +141,10 @@ class SendsHeartbeats(bootsteps.StartStopStep):
 
 
 class ReportsConnection(bootsteps.StartStopStep):
-    """A consumer bootstep. Celery starts it after each connection to the broker and stops it after each loss."""
+    """A Celery bootstep that records for the heartbeat whether the broker is connected.
+
+    Celery starts it whenever the worker connects, and stops it whenever the connection is lost.
+    """
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 

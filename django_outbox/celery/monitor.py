@@ -19,10 +19,12 @@ _TIMEOUT: Final = 5.0
 
 
 def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> CeleryMonitor | None:
-    """Return a monitor for the queues that Celery workers have reported, or None if no app has a broker.
+    """Return an object that reads the lengths of Celery's queues, or None if none can be read.
 
-    If task calls go through the outbox, the app's configured queues are included. The queues in ``known`` are
-    left out, because another monitor reads them.
+    ``of_workers`` names the queues that workers have reported. If there are none and task calls go
+    through the outbox, the app's configured queues are used. The queues in ``known`` are left out,
+    because another monitor reads them. The result is None if no queue is left, or if the app has no
+    broker or runs tasks eagerly.
     """
     publishers = outbox_settings().publishers
     names, app = set(of_workers), current_app
@@ -41,7 +43,7 @@ def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> Celer
 
 
 class CeleryMonitor:
-    """The ``QueueMonitor`` for the queues of a Celery app.
+    """Reads how many tasks are waiting in each queue of a Celery app, for monitoring.
 
     Tasks that a worker has prefetched, including retries with a countdown, are not counted.
     """
@@ -54,7 +56,10 @@ class CeleryMonitor:
         self.queues = [QueueDepth(name) for name in names]
 
     def read(self) -> list[QueueDepth]:
-        """Return the figures of each queue, or raise ``BrokerUnavailable``."""
+        """Return each queue's number of waiting tasks and, on RabbitMQ, of consumers.
+
+        Raise ``BrokerUnavailable`` if the broker cannot be queried.
+        """
         if self._connection is not None:
             # The broker may have closed an idle connection, which says nothing about its state now.
             with suppress(Exception):

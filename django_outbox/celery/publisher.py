@@ -85,7 +85,7 @@ class CeleryOptions:
     queue: str = ""
     exchange: str = ""
     routing_key: str = ""
-    """The routing key. If it is empty, the message's topic is used."""
+    """The routing key to use with ``exchange``. If it is empty, the message's topic is used."""
     mandatory: bool = True
     confirm_timeout: float = DEFAULT_CONFIRM_TIMEOUT.total_seconds()
     """How many seconds to wait for the broker to confirm the messages."""
@@ -226,8 +226,8 @@ def _url(parts: Mapping[str, Any], *, tls: bool) -> str:
 
 #: The timeout for opening a connection, in seconds.
 _CONNECT_TIMEOUT: Final = 4
-#: The Redis errors that concern one queue's key. All other errors (full, read-only, missing
-#: replicas, failing over) concern the whole server.
+#: The Redis errors that affect only one queue. All other errors (full, read-only, missing replicas,
+#: failing over) mean that the whole server is unavailable.
 _QUEUE_ERRORS: Final = frozenset({"WRONGTYPE", "NoPermissionError"})
 #: The message properties that a kombu channel takes as separate arguments.
 _KOMBU_PARAMETERS: Final = ("priority", "content_type", "content_encoding")
@@ -257,8 +257,9 @@ class KombuTaskSender:
         return 2 * self._timeout + 2 * _CONNECT_TIMEOUT
 
     def publish(self, calls: Sequence[TaskCall]) -> list[Receipt]:
-        """Send the messages. If the broker is down or time runs out, the remaining ones are
-        skipped.
+        """Send the task messages in order, and return a receipt for each.
+
+        If the broker goes down or time runs out, the remaining messages are reported as not sent.
         """
         receipts: list[Receipt] = []
         ends = monotonic() + self._timeout
@@ -379,7 +380,7 @@ class TaskPublisher(ABC):
 
     @property
     def longest_publish(self) -> timedelta:
-        """Return the maximum duration of ``publish``. With kombu, ``CONFIRM_TIMEOUT`` + 8 s."""
+        """The longest that ``publish`` can take. Except on RabbitMQ, ``CONFIRM_TIMEOUT`` + 8 s."""
         if self._kombu is not None:
             return timedelta(seconds=self._kombu.longest_publish)
         return timedelta(seconds=self._rabbitmq_options.longest_publish)

@@ -65,7 +65,10 @@ def install(
 
 
 class _Receiving(bootsteps.StartStopStep):
-    """A Celery bootstep that keeps one ``outbox_consume`` process running while the worker runs."""
+    """A Celery bootstep that keeps one ``outbox_consume`` process running while the worker runs.
+
+    That child process is called the receiver.
+    """
 
     requires = ("celery.worker.components:Timer",)
     options: tuple[tuple[str, ...], tuple[str, ...], int]
@@ -78,13 +81,15 @@ class _Receiving(bootsteps.StartStopStep):
         self._started_at = self._restart_at = 0.0
 
     def start(self, worker: Any) -> None:
-        """Start the receiver process, and a timer that restarts it if it exits."""
+        """Start the ``outbox_consume`` process, and a timer that restarts it if it exits."""
         _check(*self.options)
         self._launch()
         self._timer = worker.timer.call_repeatedly(_CHECK_INTERVAL, self._restart_if_ended)
 
     def close(self, worker: Any) -> None:
-        """Ask the receiver to finish its current message and exit, while the worker finishes its
+        """Ask the ``outbox_consume`` process to finish its current message and exit.
+
+        Celery calls this when a shutdown begins, so the process stops while the worker finishes its
         tasks.
         """
         if self._timer is not None:
@@ -93,21 +98,21 @@ class _Receiving(bootsteps.StartStopStep):
             process.terminate()
 
     def stop(self, worker: Any) -> None:
-        """Wait for the receiver to exit. Kill it if the worker is told to shut down immediately."""
+        """Wait for ``outbox_consume`` to exit, or kill it if the worker must stop immediately."""
         while self._running:
             if compat.is_terminating():
                 self.terminate(worker)
             time.sleep(0.05)
 
     def terminate(self, worker: Any) -> None:
-        """Kill the receiver. Its current message is rolled back and redelivered."""
+        """Kill the ``outbox_consume`` process. Its message is rolled back and redelivered."""
         if process := self._running:
             process.kill()
             process.wait()
 
     @property
     def _running(self) -> subprocess.Popen[bytes] | None:
-        """Return the receiver process if it is running, or else None."""
+        """The ``outbox_consume`` process if it is running, or else None."""
         return self._process if self._process and self._process.poll() is None else None
 
     def _launch(self) -> None:
@@ -123,7 +128,7 @@ class _Receiving(bootsteps.StartStopStep):
         )
 
     def _restart_if_ended(self) -> None:
-        """Restart the receiver if it has exited, after a delay that grows with each failure.
+        """Restart ``outbox_consume`` if it has exited, with a delay that grows with each failure.
 
         ``OUTBOX["BREAKER_CAP"]`` limits the delay.
         """

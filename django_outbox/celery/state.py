@@ -34,7 +34,7 @@ def resending() -> Iterator[None]:
 
 
 def is_resending() -> bool:
-    """Return whether the caller is inside ``resending()``."""
+    """Return whether a running task is now retrying or replacing itself (see ``resending()``)."""
     return _is_resending.get()
 
 
@@ -53,7 +53,7 @@ def _on_program_start(**kwargs: Any) -> None:
     _is_worker_or_beat = True
 
 
-# Not worker_init, which a worker that is embedded in a project's tests also sends.
+# worker_init is not used, because a worker that is embedded in a project's tests also sends it.
 signals.celeryd_init.connect(_on_program_start)
 signals.beat_init.connect(_on_program_start)
 

@@ -107,8 +107,9 @@ def is_on_rabbitmq(app: Any) -> bool:
 def copied_headers(request: Any) -> dict[str, Any]:
     """Return the headers to use when the task's message is republished.
 
-    The header for the remaining delay is removed, and so are the headers that the broker added.
-    RabbitMQ drops a message whose ``x-death`` header looks like a cycle.
+    The header for the remaining delay is removed, and so are the headers that the broker added,
+    because RabbitMQ drops a message whose ``x-death`` header looks like a cycle. If the message was
+    ever redelivered, a header is added to remember that.
     """
     headers = {
         name: value
@@ -120,9 +121,11 @@ def copied_headers(request: Any) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the Celery options for republishing the task's message as safely as the broker allows.
+    """Yield the ``apply_async`` options for republishing the running task's message.
 
-    The options also replace the arguments with a placeholder in Celery's logs, to hide the payload.
+    On RabbitMQ, they make the call wait for the broker's confirmation. They also replace the
+    arguments with a placeholder in Celery's logs, to hide the payload. Messages sent inside the
+    block bypass the outbox.
     """
     options = {"argsrepr": ARGS_REPR, "kwargsrepr": KWARGS_REPR, **options}
     if not is_delivery(task.request):
@@ -296,7 +299,14 @@ class ConsumerMixin:
     database: str | None = None
 
     def __call__(self, argument: object = _MISSING, *args: Any, **kwargs: Any) -> str:
-        """Process the event unless it is a duplicate. Tests can pass a ``Message`` instead."""
+        """Run the handler for the event, unless the inbox shows that it was already processed.
+
+        :param argument: The CloudEvent from the task message. Tests can pass a ``Message`` instead.
+        :returns: ``"handled"``, ``"duplicate"``, ``"stale"`` or ``"erased"``.
+        :raises celery.exceptions.Retry: If the message will be tried again later.
+        :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
+            eagerly, the handler's own exception is raised instead.
+        """
         if isinstance(argument, Message):
             return process_once(self.declared, argument).name.lower()
         if is_delivery(self.request):
@@ -338,7 +348,7 @@ class ConsumerMixin:
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Reject task options that could lose messages, and add ``LoseNoMessage`` to the workers.
+        """Reject task options that could lose messages, and make workers validate task messages.
 
         Celery calls this method when it binds the task to an app.
         """
@@ -356,7 +366,7 @@ class ConsumerMixin:
 
     @cached_property
     def declared(self) -> Consumer:
-        """Return the ``Consumer`` that has this task's handler and options."""
+        """The ``Consumer`` that represents this task, with ``run`` as its handler."""
         return Consumer(
             name=self.consumer_name or self.name,
             patterns=tuple(self.topics),
@@ -380,7 +390,7 @@ class ConsumerMixin:
 
     @property
     def retry_policy(self) -> RetryPolicy:
-        """Return the task's maximum number of attempts and its retry delays."""
+        """The task's maximum number of attempts and the delays between them."""
         configured = outbox_settings().consumers.retry
         limit = self.max_attempts
         option = getattr(type(self), "max_retries", None)
@@ -392,7 +402,10 @@ class ConsumerMixin:
 
     @property
     def max_retries(self) -> int:
-        """Return the limit for ``self.retry`` and ``autoretry_for``. A task can override it."""
+        """The number of retries allowed, which is one less than the number of attempts.
+
+        Celery applies it to ``self.retry`` and ``autoretry_for``. A task can override it.
+        """
         return self.retry_policy.max_attempts - 1
 
     def retry(
@@ -442,7 +455,7 @@ class ConsumerMixin:
     def _attempt(
         self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[Result, Exception | None]:
-        """Make one attempt, and return its result and its exception, if there was one."""
+        """Try once to process the event, and return the outcome and the exception, if any."""
         message: Message | None = None
         try:
             message = self._message(argument, args, kwargs)
@@ -482,7 +495,8 @@ class ConsumerMixin:
                 raise
             return Failed(Failure.RAISED, "SystemExit")
         except (CancelledError, GeneratorExit, BaseExceptionGroup) as error:
-            # Not every BaseException: gevent and eventlet stop a task with exceptions of their own.
+            # Do not catch every BaseException, because gevent and eventlet stop a task with
+            # exceptions of their own.
             if isinstance(error, Exception) or is_interrupt(error):
                 raise
             return Failed(Failure.RAISED, class_name(error), details=error_message(error))
@@ -490,7 +504,10 @@ class ConsumerMixin:
             self._check_prefetch(time.monotonic() - began)
 
     def _check_prefetch(self, seconds: float) -> None:
-        """Log a warning if the prefetched messages would exceed RabbitMQ's consumer timeout."""
+        """Warn if tasks are so slow that RabbitMQ would time out the prefetched messages.
+
+        ``seconds`` is how long the last task took.
+        """
         fetched = self.app.conf.worker_prefetch_multiplier
         if not fetched or not is_delivery(self.request):
             return
@@ -569,7 +586,7 @@ class ConsumerMixin:
 
     @property
     def _outage_timeout(self) -> float:
-        """Return how many seconds to wait for the database.
+        """The seconds for which the task waits out an outage before it postpones the message.
 
         The wait must end before the hard time limit, which would count as a failed attempt.
         """
@@ -577,7 +594,10 @@ class ConsumerMixin:
         return min(_OUTAGE_TIMEOUT, limit / 2) if limit else _OUTAGE_TIMEOUT
 
     def _send_again(self, delay: timedelta, *, is_counted: bool) -> NoReturn:
-        """Republish the message with a delay, and end the task by raising ``Retry``."""
+        """Republish the message with a delay, and end the task by raising ``Retry``.
+
+        If ``is_counted`` is false, this does not use up one of the task's retries.
+        """
         countdown = delay.total_seconds()
         if is_counted or not is_delivery(self.request):
             raise self.retry(countdown=countdown)
@@ -657,7 +677,7 @@ def _count_repeats() -> None:
 
 @cache
 def _prefetch(fetched: int, timeout: float) -> Prefetch:
-    """Return the ``Prefetch`` object that measures the run times of all tasks in this process."""
+    """Return this process's tracker of task run times, which detects too large a prefetch."""
     return Prefetch(fetched, 1, timeout)
 
 

@@ -1,4 +1,4 @@
-"""The behaviour that the tasks of an app need if their calls go through the outbox.
+"""Task classes that adapt ``delay_on_commit``, ``retry`` and ``replace`` to the outbox.
 
 This module can be imported before Django has its settings.
 """
@@ -25,35 +25,44 @@ class _RetriesDirectly(Task):  # type: ignore[type-arg] # generic in the stubs o
     """
 
     def retry(self, *args: Any, **kwargs: Any) -> Any:
-        """Retry the task as Celery does."""
+        """Retry the task, sending the new message directly to the broker."""
         with _resending_for(self):
             return super().retry(*args, **kwargs)
 
     def replace(self, *args: Any, **kwargs: Any) -> Any:
-        """Replace the task as Celery does."""
+        """Replace the task, sending the new message directly to the broker."""
         with _resending_for(self):
             return super().replace(*args, **kwargs)
 
 
 def _resending_for(task: Any) -> AbstractContextManager[None]:
-    # An eager replacement runs inside replace(), and its own calls are ordinary ones.
+    # In eager mode, the replacement task runs inside replace(), and the tasks that it calls must
+    # still go through the outbox.
     is_running = task.app.current_worker_task is not None and not task.request.is_eager
     return resending() if is_running else nullcontext()
 
 
 class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # generic in the stubs only
-    """The base class of tasks whose ``delay_on_commit`` stores the call in the open transaction."""
+    """The base class of tasks in an app that uses the outbox.
+
+    Its ``delay_on_commit`` writes the task message to the outbox in the open transaction, instead
+    of waiting for the commit.
+    """
 
     abstract = True
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> Any:
-        """Call ``delay`` now if the outbox stores the call, and otherwise after the commit."""
+        """Queue the task so that it runs only if the current transaction commits.
+
+        If the call goes through the outbox, it is stored now and its ``AsyncResult`` is returned.
+        Otherwise, it is sent after the commit, as in Celery, and None is returned.
+        """
         if _is_stored_now(self):
             return self.delay(*args, **kwargs)
         return super().delay_on_commit(*args, **kwargs)
 
     def apply_async_on_commit(self, *args: Any, **kwargs: Any) -> Any:
-        """Call ``apply_async`` now if the outbox stores the call, and otherwise after the commit."""
+        """Queue the task like ``delay_on_commit``, but with the arguments of ``apply_async``."""
         if _is_stored_now(self):
             return self.apply_async(*args, **kwargs)
         return super().apply_async_on_commit(*args, **kwargs)
@@ -95,7 +104,7 @@ def acts_when_called(task: Any) -> bool:
 
 
 def adapt(task: Any) -> None:
-    """Add the outbox's task methods to a task that has a custom base class.
+    """Give a task that has a custom base class the behaviour of ``OutboxTask``.
 
     The added class comes after the task's own classes, so their methods run first and reach the
     added ones through ``super()``. A class that overrides ``delay`` or ``apply_async`` keeps

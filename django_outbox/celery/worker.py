@@ -49,7 +49,7 @@ class LoseNoMessage(bootsteps.Step):
 
 
 def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any) -> Any:
-    """Validate the message, and pass it to Celery's handler or reject it."""
+    """Pass a received task message to Celery, or reject it if it is malformed."""
     task, fault = _task_and_fault(message)
     if not fault:
         if not compat.knows_task(consumer, task):
@@ -130,8 +130,8 @@ class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
         request: Any = self.request_dict
         delivery = request["delivery_info"]
         if delivery["redelivered"] and self.task.app.conf.worker_deduplicate_successful_tasks:
-            # Celery only skips redelivered tasks, so hide the flag. A header tells the task about
-            # the redelivery.
+            # Celery's own deduplication applies only to redelivered tasks, so clear the flag to
+            # turn it off. A header tells the task about the redelivery instead.
             delivery["redelivered"], request[POISON] = False, 1
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
