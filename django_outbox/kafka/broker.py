@@ -52,7 +52,7 @@ class KafkaBroker(Broker):
 
     @property
     def address(self) -> str:
-        """The bootstrap servers, for use in messages."""
+        """The addresses of the bootstrap servers, to show in error messages and reports."""
         return self._options.address
 
     def queues(self) -> list[GroupQueue]:
@@ -60,7 +60,7 @@ class KafkaBroker(Broker):
         return [queue_of(self.alias, self._options, name) for name in self._options.queues]
 
     def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
-        """Create the Kafka topics."""
+        """Create the missing Kafka topics, unless ``dry_run``, and yield each topic's state."""
         from django_outbox.kafka.topology import declare
 
         return declare(self._topics(), self._options, dry_run=dry_run)
@@ -80,12 +80,12 @@ class KafkaBroker(Broker):
             yield KafkaTopic(heartbeat_topic(outbox_alias()))
 
     def _connector_topics(self, routes: Routes) -> tuple[str, ...]:
-        """Return the Kafka topics that receive the events of these routes."""
+        """Return the Kafka topics of this publisher to which Debezium sends these routes' events."""
         patterns = [route.pattern for route in routes.routes if route.publisher == self.alias]
         return self._options.topics_with(patterns)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """Return which topics reach which queues according to the settings.
+        """Return the queues, and the published topics for which ``TOPICS`` has no Kafka topic.
 
         The cluster is not asked, because Kafka has no bindings.
         """
@@ -122,7 +122,10 @@ class KafkaBroker(Broker):
         return Worker(source, readers, on_turn=on_turn)
 
     def monitor(self, unlisted: Sequence[str]) -> QueueMonitor:
-        """Return a new monitor for the configured consumer groups and those in ``unlisted``."""
+        """Return an object that reads the lag of the consumer groups.
+
+        ``unlisted`` names groups to include although they are not in the settings.
+        """
         from django_outbox.kafka.monitor import KafkaMonitor
 
         others = [read_group(self.alias, self._options, name)[0] for name in unlisted]
@@ -172,7 +175,7 @@ class KafkaBroker(Broker):
         return ConnectorTarget(PREFIX, options.topics, sink, headers, producer)
 
     def connector_findings(self, routes: Routes) -> list[Requirement]:
-        """Check that the connector's topics exist and accept the largest message that can be enqueued."""
+        """Check that Debezium's Kafka topics exist and accept the largest possible message."""
         from django_outbox.kafka.topology import size_limits
 
         events, heartbeats = self._connector_topics(routes), heartbeat_topic(outbox_alias())

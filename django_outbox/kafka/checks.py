@@ -18,7 +18,8 @@ from django_outbox.kafka.publisher import KafkaPublisher
 from django_outbox.publishers.registry import publisher_class
 
 _FALSE: Final = ("false", "f", "0")
-#: Property -> (the values that keep the guarantees, what any other value causes).
+#: For each client property, the values that keep the delivery guarantees, and what goes wrong with
+#: any other value.
 _SAFE_VALUES: Final[Mapping[str, tuple[tuple[str, ...], str]]] = {
     "partitioner": (
         ("murmur2_random", "murmur2"),
@@ -60,7 +61,7 @@ _SAFE_VALUES: Final[Mapping[str, tuple[tuple[str, ...], str]]] = {
     ),
 }
 _OFFSETS: Final = "an offset is committed only after its event was handled"
-#: Property -> why the value in CONFIG has no effect.
+#: For each client property that has no effect in CONFIG, the reason.
 _IGNORED: Final = {
     "group.id": "the consumer group is the name of the queue",
     "enable.auto.commit": _OFFSETS,
@@ -76,7 +77,7 @@ _IGNORED: Final = {
 
 
 def check_config(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about properties that weaken a guarantee, have no effect, or stop consumers from starting."""
+    """Warn about Kafka client properties in ``CONFIG`` that are unsafe, ignored or invalid."""
     timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
     for alias, options in _kafka_publishers():
         for written, name, value in properties(options.config):
@@ -107,7 +108,7 @@ def _kafka_publishers() -> Iterator[tuple[str, KafkaOptions]]:
 
 
 def _consequence(name: str, value: str, consumer_timeout: float) -> str:
-    """Return how the property weakens a guarantee, or an empty string if it does not."""
+    """Return what can go wrong if a client property has this value, or "" if it is safe."""
     if name == "max.poll.interval.ms" and value.isdecimal():
         return (
             "Kafka gives an event to a second process before OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT'] is"

@@ -66,7 +66,7 @@ class Handshakes:
 
 
 class Client:
-    """A thread-safe Kafka producer that sends records in background threads."""
+    """A thread-safe Kafka producer that sends records and waits for the brokers to confirm them."""
 
     def __init__(self, options: KafkaOptions) -> None:
         """Create the producer.
@@ -85,7 +85,7 @@ class Client:
         self._down_at = -math.inf
         self._failed_partitions: dict[tuple[str, int], str] = {}
         self.partition_counts: dict[str, int] = {}
-        """The number of partitions of each topic, from the last successful probe."""
+        """The number of partitions of each topic, as of the last successful ``probe()``."""
 
     def send(self, sendings: Sequence[Sending], deadline: float) -> dict[UUID, str]:
         """Send the records, and return the error name for each message id, or "" for success.
@@ -104,9 +104,10 @@ class Client:
         return {each.message_id: reports.get(each.message_id, "_TIMED_OUT") for each in sendings}
 
     def probe(self, seconds: float) -> str:
-        """Request the cluster's metadata.
+        """Check that the brokers answer within ``seconds``, by requesting the cluster's metadata.
 
-        Return an empty string on success, or the error's name.
+        Return an empty string on success, or the error's name. This also updates
+        ``partition_counts``.
         """
         try:
             topics = self._producer.list_topics(timeout=seconds).topics
@@ -125,7 +126,7 @@ class Client:
         return self._down_at >= began
 
     def take_failed_partitions(self) -> dict[tuple[str, int], str]:
-        """Return and clear the errors of the partitions whose last delivery report was a failure."""
+        """Return the last error of each (topic, partition) that is failing, and forget them."""
         failed, self._failed_partitions = self._failed_partitions, {}
         return dict(failed)  # another thread may still be adding to it
 
@@ -186,7 +187,10 @@ def error_name(error: KafkaException) -> str:
 
 
 def config_problem(options: KafkaOptions) -> str | None:
-    """Return why a producer refuses its configuration, or None if it accepts it. Opens no connection."""
+    """Return why the Kafka client refuses the producer's configuration, or None if it is valid.
+
+    No connection is opened.
+    """
     try:
         Producer(options.producer_config() | _OFFLINE)
     except (KafkaException, TypeError, ValueError) as error:
@@ -195,7 +199,10 @@ def config_problem(options: KafkaOptions) -> str | None:
 
 
 def consumer_config_problem(options: KafkaOptions, timeout: float) -> str | None:
-    """Return why a consumer refuses its configuration, or None if it accepts it. Opens no connection."""
+    """Return why the Kafka client refuses the consumer's configuration, or None if it is valid.
+
+    No connection is opened.
+    """
     try:
         Consumer(options.consumer_config("check", timeout) | _OFFLINE).close()
     except (KafkaException, TypeError, ValueError) as error:
@@ -204,7 +211,7 @@ def consumer_config_problem(options: KafkaOptions, timeout: float) -> str | None
 
 
 def new_consumer(options: KafkaOptions, config: dict[str, Any], **kwargs: Any) -> Consumer:
-    """Create a consumer. Raises ``ImproperlyConfiguredOutbox`` if the client refuses the configuration."""
+    """Create a Kafka consumer, or raise ``ImproperlyConfiguredOutbox`` if ``config`` is invalid."""
     try:
         return Consumer(config, **kwargs)
     except (KafkaException, TypeError, ValueError) as error:
@@ -212,7 +219,7 @@ def new_consumer(options: KafkaOptions, config: dict[str, Any], **kwargs: Any) -
 
 
 def refused_config(error: Exception, options: KafkaOptions) -> ImproperlyConfiguredOutbox:
-    """Return the exception to raise when a client cannot be created."""
+    """Return the exception to raise if the Kafka client rejects the publisher's ``CONFIG``."""
     return ImproperlyConfiguredOutbox(
         f"The client for Kafka at {options.address} refuses the publisher's CONFIG:"
         f" {_refusal(error, options)}. Remove or correct the property."
@@ -220,7 +227,11 @@ def refused_config(error: Exception, options: KafkaOptions) -> ImproperlyConfigu
 
 
 def _refusal(error: Exception, options: KafkaOptions) -> str:
-    """Name the property that the client's error mentions first. The error's text may contain a secret."""
+    """Return text that names the ``CONFIG`` property which the Kafka client has rejected.
+
+    The error's own text is not used, because it may contain a secret. If it mentions no property,
+    the error's name is returned.
+    """
     if not isinstance(error, KafkaException):
         return type(error).__name__
     text = str(error)

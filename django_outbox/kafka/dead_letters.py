@@ -3,8 +3,9 @@
 Kafka cannot delete a single record. When a dead letter is requeued or discarded, a marker record
 with its partition and offset is appended to the same topic. Readers skip both records.
 
-A dead letter that is moved to the table gets the same marker. The mover also commits the offset before which
-nothing is left, so that readers need not start at the beginning. If that offset expires, the markers still hold.
+A dead letter that is moved into the database gets the same marker. The offset of the first
+remaining dead letter is then committed, so that readers need not start at the beginning. If that
+offset expires, the markers still prevent duplicates.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from django_outbox.publishers.broker import BrokerUnavailable
 DONE: Final = f"{OWN_PREFIX}done"
 #: The number of dead letters that are requeued or discarded at a time.
 _PORTION: Final = 100
-#: The number of dead letters that are moved to the table at a time.
+#: The number of dead letters that are moved into the database at a time.
 _MOVED_PORTION: Final = 200
 #: Seconds to wait for the connection and for the next record.
 _SILENCE: Final = 10.0
@@ -101,7 +102,10 @@ class KafkaDeadLetters:
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly."""
+        """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly.
+
+        At most ``most`` dead letters are read. Return the counts of what was done.
+        """
         visit = Visit(total=0)
         with self._reading(queue, _SILENCE, visit) as client:
             topic = _scan_existing(client, queue)
@@ -123,7 +127,11 @@ class KafkaDeadLetters:
         return visit
 
     def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        """Pass dead letters to ``keep``, and mark those that it has stored as removed."""
+        """Move the topic's dead letters into the database, and return the counts.
+
+        ``keep`` stores a batch of dead letters. Each one that it has stored is then marked as
+        removed in Kafka. The work ends early once ``is_stopped`` returns true.
+        """
         visit = Visit(total=0)
         with self._reading(queue, _SILENCE, visit) as client:
             topic = _scan_existing(client, queue)
@@ -146,12 +154,15 @@ class KafkaDeadLetters:
         return visit
 
     def restore(self, raw: RawLetter) -> DeadLetter:
-        """Parse a dead letter that was moved to the table."""
+        """Rebuild a ``DeadLetter`` from the raw Kafka record that was stored in the database."""
         return _letter(_restored("", raw))
 
     @contextmanager
     def returning(self, queue: str) -> Iterator[SendBack]:
-        """Yield a function that publishes moved dead letters to their original queue."""
+        """Yield a function that requeues dead letters from the database to their Kafka queue.
+
+        The function returns the list positions of the dead letters that Kafka has confirmed.
+        """
 
         def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
             deliveries = [_restored(queue, raw, position) for position, raw in enumerate(raws)]
@@ -177,8 +188,9 @@ class KafkaDeadLetters:
     def _requeue(
         self, queue: str, deliveries: Sequence[Delivery], producer: Client, visit: Visit
     ) -> list[Delivery]:
-        """Publish a copy of each dead letter, and return the originals of the confirmed copies."""
-        # A header is trusted only if the settings do not say whose dead letters the topic holds.
+        """Send dead letters back to their consumer group, and return those that Kafka confirmed."""
+        # The settings normally say which queue this dead-letter topic belongs to. The record's
+        # header is used only if they do not.
         own = next((q.name for q in self._queues.values() if q.dead_letter_queue == queue), "")
         copies: dict[UUID, Sending] = {}
         waiting: dict[UUID, Delivery] = {}
@@ -206,7 +218,10 @@ class KafkaDeadLetters:
     def _remove(
         self, queue: str, deliveries: Sequence[Delivery], producer: Client, visit: Visit
     ) -> list[Delivery]:
-        """Append a marker for each dead letter, and return those whose marker was confirmed."""
+        """Mark dead letters as removed, and return those for which this succeeded.
+
+        Kafka cannot delete a record, so a marker record that names it is appended to the topic.
+        """
         notes = {uuid4(): each for each in deliveries}
         sendings = {note: Sending(note, queue, _note(each)) for note, each in notes.items()}
         errors = self._send(producer, sendings)
@@ -226,8 +241,9 @@ class KafkaDeadLetters:
     ) -> Iterator[Consumer]:
         """Yield a Kafka consumer for reading the dead-letter topic, and close it afterwards.
 
-        A Kafka error raises ``BrokerUnavailable``. If ``visit`` has already seen a dead letter, the
-        error is stored in ``visit.interruption`` instead.
+        A Kafka error raises ``BrokerUnavailable``. If some dead letters have already been
+        processed, the error is stored in ``visit.interruption`` instead, so that their counts can
+        still be reported.
 
         The client requires a group name, so the topic's name is used. The consumer never joins the group.
         """
@@ -253,7 +269,10 @@ class KafkaDeadLetters:
 
 
 def count_in_topic(client: Consumer, queue: str, timeout: float) -> int | None:
-    """Return the number of dead letters in the topic, or None if the topic does not exist."""
+    """Return the number of dead letters in the topic, or None if the topic does not exist.
+
+    For a topic with very many records, the result is an upper bound.
+    """
     partitions = partitions_of(client, queue, timeout)
     if not partitions:
         return None
@@ -273,7 +292,7 @@ def partitions_of(client: Consumer, queue: str, timeout: float) -> tuple[int, ..
 def _starts(
     client: Consumer, queue: str, partitions: Sequence[int], timeout: float
 ) -> dict[int, int]:
-    """Return the offset of each partition before which no dead letter is left."""
+    """Return, for each partition, the offset from which to read to find every dead letter."""
     starts = dict.fromkeys(partitions, OFFSET_BEGINNING)
     if outbox_settings().consumers.dead_letters_in == "table":
         for place in client.committed([TopicPartition(queue, n) for n in partitions], timeout):
@@ -284,7 +303,11 @@ def _starts(
 
 
 def _commit_start(client: Consumer, queue: str, topic: _Topic) -> None:
-    """Commit the offset of each partition's first remaining dead letter, or else its end."""
+    """Remember where the remaining dead letters begin, so that later reads can start there.
+
+    The offset committed for a partition is that of its first remaining dead letter, or else its
+    end.
+    """
     starts = dict(topic.ends)
     for number, offset in topic.letters:
         starts[number] = min(starts[number], offset)

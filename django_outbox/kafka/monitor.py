@@ -20,7 +20,7 @@ _TIMEOUT: Final = 5.0
 
 
 class KafkaMonitor:
-    """The ``QueueMonitor`` for the consumer groups of one publisher.
+    """Reads the backlog and the number of dead letters of one publisher's consumer groups.
 
     A group's backlog is its lag. On a Kafka topic that groups share, the lag includes events that the group will
     skip. The clients never join a group or commit an offset.
@@ -36,7 +36,10 @@ class KafkaMonitor:
         self.queues = [QueueDepth(each.name, each.dead_letter_queue) for each in groups]
 
     def read(self) -> list[QueueDepth]:
-        """Return the figures of each group, or raise ``BrokerUnavailable``."""
+        """Return each consumer group's numbers of waiting, retrying and dead messages.
+
+        Raise ``BrokerUnavailable`` if Kafka cannot be queried.
+        """
         return [self._depth(*each) for each in zip(self.queues, self._groups, strict=True)]
 
     def close(self) -> None:
@@ -56,7 +59,8 @@ class KafkaMonitor:
                 depth,
                 backlog=backlog,
                 retrying=_lag(client, waits) if waits else None,
-                # A killed member stays in its group for a while, so heartbeats count the members better.
+                # Kafka still lists a killed consumer for a while, so only an empty group is
+                # reported. Otherwise the workers' heartbeats give a better count.
                 attached=0 if self._is_empty(group.name) else None,
                 dead=self._dead_letters(group.dead_letter_queue),
                 problem="one of its Kafka topics does not exist" if backlog is None else "",
@@ -68,7 +72,7 @@ class KafkaMonitor:
             raise BrokerUnavailable(f"Kafka at {self._options.address}: {reason}.") from None
 
     def _is_empty(self, group: str) -> bool:
-        """Return whether the cluster confirms that the group has no members."""
+        """Return whether Kafka confirms that no consumer is connected in this consumer group."""
         if self._admin is None:
             self._admin = AdminClient(self._options.admin_config())
         self._admin.poll(0)
@@ -104,7 +108,10 @@ class KafkaMonitor:
 
 
 def _lag(client: Consumer, topics: Sequence[str]) -> int | None:
-    """Return the number of records that the client's group has not committed, or None if a topic is missing."""
+    """Return how many records of these topics the client's consumer group has yet to process.
+
+    Return None if a topic is missing or its offsets cannot be read.
+    """
     places = []
     for topic in topics:
         partitions = partitions_of(client, topic, _TIMEOUT)

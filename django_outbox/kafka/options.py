@@ -88,7 +88,7 @@ class KafkaOptions:
 
     @property
     def address(self) -> str:
-        """The servers, for error messages."""
+        """The addresses of the servers, joined for use in error messages."""
         return " or ".join(self.servers)
 
     def topic_for(self, topic: str) -> str | None:
@@ -131,7 +131,10 @@ class KafkaOptions:
 
     @property
     def uses_consumer_protocol(self) -> bool:
-        """Whether ``group.protocol`` selects the protocol of Kafka 4, in which the brokers manage the group."""
+        """Whether ``CONFIG`` selects Kafka 4's group protocol, ``"group.protocol": "consumer"``.
+
+        With that protocol, the brokers assign the partitions.
+        """
         return str(self.config.get("group.protocol")).lower() == "consumer"
 
     def producer_config(self) -> dict[str, Any]:
@@ -164,7 +167,7 @@ class KafkaOptions:
 
 
 def properties(config: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
-    """Yield each property as (the name as written, its plain name, its value).
+    """Yield ``(name as written, name without "topic.", value)`` for each client property.
 
     The client also accepts topic properties with the prefix ``topic.`` and inside ``default.topic.config``.
     """
@@ -260,8 +263,8 @@ def _queue_name(value: Any) -> str:
 
 # Queues and their topics.
 
-#: Dead letters must be kept until someone handles them, but Kafka's default retention is seven
-#: days.
+#: The topic configuration that keeps records forever. Dead letters must be kept until someone
+#: handles them, but Kafka's default retention is seven days.
 _FOR_EVER: Final = {"retention.ms": "-1", "retention.bytes": "-1", "cleanup.policy": "delete"}
 
 
@@ -274,7 +277,9 @@ class KafkaTopic:
     """The number of partitions, or None to use the brokers' default."""
     config: Mapping[str, str] = field(default_factory=dict)
     max_message_bytes: int | None = None
-    """The size limit to create it with. An existing topic with another limit is not a conflict."""
+    """The record size limit for a newly created topic, or None for the brokers' default. An
+    existing topic with another limit is not reported as a conflict.
+    """
 
     def __str__(self) -> str:
         return f"topic     {self.name}"
@@ -285,16 +290,19 @@ class GroupQueue(ConsumedQueue):
     """A queue on Kafka: a consumer group with its own retry and dead-letter topics."""
 
     events: tuple[str, ...] = ()
-    """The Kafka topics with events, which this group shares with other groups."""
+    """The Kafka topics from which this group reads new events. Other groups read them too."""
 
     @property
     def is_ordered(self) -> bool:
-        """Whether a failed message pauses its partition. This is true if there are no retry topics."""
+        """Whether messages stay in order, because a failing one blocks its partition.
+
+        This is the case unless the queue has ``RETRY_DELAYS``.
+        """
         return not self.retry_delays
 
     @property
     def entrance(self) -> str:
-        """The name of the topic that delivers a message only to this group."""
+        """The Kafka topic that only this group reads, to which dead letters are requeued."""
         return f"{self.name}.retry"
 
     @property
@@ -304,7 +312,9 @@ class GroupQueue(ConsumedQueue):
 
 
 def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
-    """Return the queue with this name. A queue that is not configured serves all consumers.
+    """Return the consumer group with this name, as configured in the publisher's ``QUEUES``.
+
+    A name that is not configured gives a group that serves all consumers.
 
     :raises ImproperlyConfiguredOutbox: If the queue's options are invalid.
     """

@@ -1,8 +1,9 @@
-"""Keep records away from partitions that are down, so that they do not delay the records for other partitions.
+"""Track the Kafka partitions that are down, so that they do not delay the other partitions.
 
-The client reports a record for such a partition only after ``CONFIRM_TIMEOUT``, and the whole batch waits for that
-report. So after the first report, records for the partition are postponed without being sent. Now and then one of
-them is sent as a trial, and when a trial succeeds the partition is used again.
+The client reports a record for such a partition only after ``CONFIRM_TIMEOUT``, and the whole batch
+waits for that report. So after the first report, records for the partition are postponed without
+being sent. Now and then one of them is sent as a trial, and when a trial succeeds the partition is
+used again.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ if TYPE_CHECKING:
 Partition: TypeAlias = tuple[str, int]
 """A Kafka topic and a partition number."""
 
-#: Seconds after its last failure at which a partition is used again without a trial. Records without a key avoid
-#: the partition, so there may never be a trial.
+#: A partition counts as available again this many seconds after its last failure, even if no record
+#: was sent to test it. There may never be such a record, because records without a key are sent to
+#: other partitions.
 _FORGET_AFTER: Final = 300.0
 
 
@@ -41,7 +43,7 @@ class Split:
     sendable: list[Sending] = field(default_factory=list)
     held: dict[Partition, list[Sending]] = field(default_factory=dict)
     errors: dict[Partition, str] = field(default_factory=dict)
-    """For each partition in ``held``, the name of its last error."""
+    """The name of the last error of each partition that is down."""
 
 
 class DownPartitions:
@@ -86,7 +88,8 @@ class DownPartitions:
                 number = random.choice(healthy[topic] or range(self._counts[topic]))  # noqa: S311 - no secret
                 placed = replace(sending, partition=number)
             elif topic in healthy and (partition_of := self._hash_function()):
-                # This only predicts the client's choice. If it is out of date, order is still kept.
+                # This only predicts which partition the client will choose. A wrong prediction does
+                # not affect the order of records.
                 number = partition_of(key or b"", self._counts[topic])
             if number is not None and (topic, number) in split.errors:
                 split.held.setdefault((topic, number), []).append(placed)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 # attempt. Names that begin with an underscore come from the client, and the others from the broker.
 # See https://docs.confluent.io/platform/current/clients/librdkafka/html/rdkafka_8h.html
 
-#: The topic does not exist, or the user may not write to it.
+#: Errors which mean that the topic does not exist, or that the user may not write to it.
 UNROUTABLE: Final = frozenset(
     {
         "TOPIC_AUTHORIZATION_FAILED",
@@ -43,9 +43,9 @@ UNROUTABLE: Final = frozenset(
         "_UNKNOWN_TOPIC",
     }
 )
-#: The message is too large, or the batch into which the client put it is.
+#: Errors which mean that the message, or the batch into which the client put it, is too large.
 TOO_LARGE: Final = frozenset({"INVALID_MSG_SIZE", "MSG_SIZE_TOO_LARGE", "RECORD_LIST_TOO_LARGE"})
-#: The message cannot be delivered with the current configuration.
+#: Errors which mean that the message cannot be delivered with the current configuration.
 REJECTED: Final = (
     UNROUTABLE
     | TOO_LARGE
@@ -73,11 +73,12 @@ BROKER_DOWN: Final = frozenset(
         "_UNSUPPORTED_FEATURE",
     }
 )
-#: The message timed out. Only a probe can tell whether the brokers are down.
+#: Errors which mean that the message timed out. They do not show whether the brokers are down.
 TIMED_OUT: Final = frozenset(
     {"_MSG_TIMED_OUT", "_PURGE_INFLIGHT", "_PURGE_QUEUE", "_TIMED_OUT", "_TIMED_OUT_QUEUE"}
 )
-#: The message's partition accepts no records. The rest of the cluster may be healthy.
+#: Errors which mean that the message's partition accepts no records. The rest of the cluster may be
+#: healthy.
 PARTITION_DOWN: Final = TIMED_OUT | {
     "BROKER_NOT_AVAILABLE",
     "FENCED_LEADER_EPOCH",
@@ -93,7 +94,8 @@ PARTITION_DOWN: Final = TIMED_OUT | {
     "UNKNOWN_LEADER_EPOCH",
     "_TRANSPORT",
 }
-#: The broker no longer accepts this producer, for example after a failover. The message is not at fault.
+#: Errors which mean that the broker no longer accepts this producer, for example after a failover.
+#: The message is not at fault.
 _STALE_PRODUCER: Final = frozenset(
     {
         "INVALID_PRODUCER_EPOCH",
@@ -109,7 +111,7 @@ ENDS_PRODUCER: Final = TIMED_OUT | _STALE_PRODUCER | {"_FATAL"}
 
 
 def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
-    """Return the receipt for a delivery report.
+    """Convert Kafka's delivery report for a message to a ``Receipt`` for the relay.
 
     ``error`` is the error's name, or an empty string for success. ``is_down`` says whether the
     whole cluster is down, and not only the message's partition.
@@ -150,7 +152,8 @@ _NO_TIME: Final = (
     "it was in a batch too large for the broker, and no time was left to send it alone"
 )
 _RECOVERED: Final = "its Kafka partition has only just recovered"
-#: Both names of the property. A trial is sent at once, and its timeout may be shorter than the configured delay.
+#: Turns off the producer's batching delay, under both of its names. It is used for a record that
+#: tests a partition, whose timeout may be shorter than the configured delay.
 _NO_LINGER: Final = {"linger.ms": 0, "queue.buffering.max.ms": 0}
 _MISSING: Final = "confluent-kafka is not installed"
 _INSTALL: Final = "pip install 'django-transactional-outbox[kafka]'"
@@ -195,7 +198,8 @@ class KafkaPublisher:
             sendings, receipts = self._encode(messages)
             split = self._down.split(sendings)
             sent, has_outage = self._send(client, split.sendable)
-            # There is time for either a probe or a trial within longest_publish.
+            # Test the down partitions only if no time was spent on checking an outage, because
+            # longest_publish does not allow for both.
             return receipts + sent + self._hold(split, may_try=not has_outage)
         except Exception as error:
             return unexpected_error(self._alias, error, messages)
@@ -305,10 +309,10 @@ class KafkaPublisher:
         return False
 
     def _hold(self, split: Split, *, may_try: bool) -> list[Receipt]:
-        """Return receipts for the records whose partitions are marked as down.
+        """Return receipts that postpone the records whose partitions are known to be down.
 
-        If a trial is allowed now, the first record for each of these partitions is sent, to test
-        whether the partition has recovered. The other records are not sent.
+        From time to time, if ``may_try`` is true, the first record for each such partition is sent
+        to test whether it has recovered. The other records are never sent by this method.
         """
         tried: dict[UUID, str] = {}
         is_down = False

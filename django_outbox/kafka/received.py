@@ -1,4 +1,4 @@
-"""A record that was read from a Kafka partition, and the copy that is sent to retry or dead-letter it."""
+"""Records received from Kafka, and the copies that are sent to retry or dead-letter them."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class AssignedPartition:
     topic: str
     number: int
     proven: int = 0
-    """The number of messages from this partition that this process has handled.
+    """The number of this partition's messages that this process has handled successfully.
 
-    The first messages may have crashed the previous owner, so batches start small and at most
-    double.
+    It limits the size of the next batch. The first messages may have crashed the partition's
+    previous owner, so batches start with one message and at most double.
     """
     is_ours: bool = True
     is_at_end: bool = False
@@ -45,11 +45,11 @@ class Delivery(NamedTuple):
     offset: int
     record: KafkaRecord
     timestamp: int | None
-    """Milliseconds since 1970."""
+    """The record's timestamp in milliseconds since 1970, or None if it has none."""
 
     @classmethod
     def of(cls, partition: AssignedPartition, polled: Polled) -> Delivery:
-        """Create a delivery from a message that the client's poll returned."""
+        """Create a ``Delivery`` from a message that confluent-kafka's ``poll()`` returned."""
         headers: Any = polled.headers()
         record = KafkaRecord(polled.key(), polled.value(), tuple(headers or ()))
         kind, timestamp = polled.timestamp()
@@ -65,7 +65,11 @@ class Delivery(NamedTuple):
 def copy_of(
     delivery: Delivery, added: Mapping[str, str], *, with_value: bool = True
 ) -> KafkaRecord:
-    """Return a copy of a received record, replacing earlier retry headers with ``added``."""
+    """Return a copy of a received record, to send to a retry or dead-letter topic.
+
+    The headers of earlier retries are replaced with ``added``. If ``with_value`` is false, the copy
+    has no value, and a header points to the original record instead.
+    """
     record = delivery.record
     first = {name: value for name, value in record.headers if name in (EXCHANGE, ROUTING_KEY)}
     first.setdefault(EXCHANGE, delivery.partition.topic.encode())

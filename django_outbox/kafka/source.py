@@ -1,4 +1,4 @@
-"""Kafka as a ``Source``: read as a member of a consumer group, and commit, retry or dead-letter records.
+"""Receive records for a worker from a Kafka consumer group, and retry or dead-letter them.
 
 The worker's thread polls and runs the handlers, while the client's own threads fetch records and
 send heartbeats. An offset is stored after the handler's transaction commits. The client commits
@@ -73,10 +73,10 @@ class _Brokers(Enum):
 
 
 class KafkaSource(Source):
-    """Receives the records of one consumer group.
+    """The source from which a worker receives the records of one Kafka consumer group.
 
-    An item's ``handle`` is its ``Delivery``. Its ordering key is always its partition, because
-    committing an offset marks all earlier records as done.
+    Each ``Incoming`` item has its ``Delivery`` in ``handle``. Items are ordered per partition, not
+    per aggregate, because committing an offset marks all earlier records as done.
     """
 
     logger = logger
@@ -189,7 +189,7 @@ class KafkaSource(Source):
                     self._polled.append(Delivery.of(partition, each))
 
     def _take(self, limit: int) -> list[Delivery]:
-        """Remove and return up to ``limit`` polled records.
+        """Take the next batch of at most ``limit`` records from those already polled.
 
         The first batch contains only one record from each partition. After that, the limit for a
         partition is the number of its records that this process has handled successfully, not
@@ -227,7 +227,11 @@ class KafkaSource(Source):
         return item
 
     def decode(self, item: Incoming) -> Message | None:
-        """Return the record's message, or None for a tombstone or an event for another queue."""
+        """Convert a received record to a ``Message``, or return None if it should be skipped.
+
+        Tombstones (records without a value) and events whose topic this queue does not handle are
+        skipped.
+        """
         delivery: Delivery = item.handle
         refuse_too_large(item.body)
         if delivery.record.value is None and not has_attributes(item.headers):
@@ -243,7 +247,10 @@ class KafkaSource(Source):
         return str(item.headers.get(f"{PREFIX}id") or item.handle)
 
     def is_lost(self, item: Incoming) -> bool:
-        """Return whether the partition was revoked, so that its new owner receives the record."""
+        """Return whether this process has lost the record's partition to another consumer.
+
+        The record must then not be handled here, because the new owner receives it again.
+        """
         return not item.handle.partition.is_ours
 
     def is_connected(self) -> bool:
@@ -259,10 +266,10 @@ class KafkaSource(Source):
     # Settling.
 
     def ack(self, item: Incoming) -> None:
-        """Store the offset after the record, which the client commits within a second."""
+        """Mark the record as done. The client commits the new offset within a second."""
         delivery: Delivery = item.handle
-        # Only a new inbox row proves that no earlier process got past this record. A failing record
-        # fails again after every restart.
+        # Count only records that were really handled, because duplicates and failures may lie
+        # before the record that crashed an earlier process.
         delivery.partition.proven += item.was_handled
         if self._client is not None:
             with suppress(KafkaException):  # The partition was revoked in the meantime.
@@ -287,7 +294,10 @@ class KafkaSource(Source):
         self.ack(item)
 
     def _dead_letter_without_value(self, item: Incoming, reason: str) -> str:
-        """Write a dead letter that only points to the original record, and return its reason."""
+        """Dead-letter a record that is too large to copy, and return the reason that was stored.
+
+        The dead letter has no value, and only points to the original record.
+        """
         reason = f"{reason}; too large to be copied: {item.handle}"
         headers = dead_letter_headers(reason, item.queue, item.cause)
         self._copy(item, self._queue.dead_letter_queue, headers, with_value=False)
@@ -344,7 +354,7 @@ class KafkaSource(Source):
             self._producer.close()
         self._producer = None
 
-    # Waiting. The member keeps polling, or the group would evict it.
+    # Waiting. The consumer must keep polling, or Kafka would remove it from its group.
 
     def pause(self, key: Hashable) -> None:
         """Stop fetching records from this partition."""
@@ -363,7 +373,11 @@ class KafkaSource(Source):
         self._disconnect()
 
     def keep_alive(self, *, idle: bool) -> None:
-        """Poll with all partitions paused, so that rebalances proceed. ``fetch()`` resumes them."""
+        """Stay in the consumer group while the worker is busy or waiting, without fetching.
+
+        This polls with all partitions paused, so that rebalances can proceed. The next ``fetch()``
+        resumes them.
+        """
         if self._client is None or not (idle or monotonic() - self._polled_at > _POLL_INTERVAL):
             return
         self._is_all_paused = True

@@ -49,9 +49,10 @@ def declare(
 
 
 def size_limits(topics: Iterable[str], options: KafkaOptions) -> dict[str, int | None]:
-    """Return ``max.message.bytes`` of each topic that exists, or None if the brokers do not report it.
+    """Return the record size limit (``max.message.bytes``) of each of these topics.
 
-    Raises ``BrokerUnavailable``.
+    Missing topics are left out. A limit is None if the brokers do not report it. Raise
+    ``BrokerUnavailable`` if Kafka is unreachable.
     """
     with _admin(options) as admin:
         existing = admin.list_topics(timeout=_TIMEOUT).topics
@@ -77,7 +78,7 @@ def _admin(options: KafkaOptions) -> Iterator[AdminClient]:
 
 
 def _config(admin: AdminClient, topic: str) -> dict[str, str | None]:
-    """Return the topic's configuration, which is empty without the permission to read it."""
+    """Return the topic's configuration, or an empty dict if this user may not read it."""
     resource = ConfigResource(ResourceType.TOPIC, topic)
     (answer,) = admin.describe_configs([resource], request_timeout=_TIMEOUT).values()
     try:
