@@ -56,7 +56,10 @@ def alias_for(model: type[Model]) -> str:
 
 
 def serving(alias: str) -> AbstractContextManager[object]:
-    """Return a context manager for work on the outbox in this database, such as running its relay.
+    """Return a context manager that directs this package's queries to the outbox in database
+    ``alias``.
+
+    Use it around work on one particular outbox, such as running its relay.
 
     If the outbox belongs to one tenant, that tenant is active inside the block. If tenants share
     the outbox, no tenant is active, so that a message without a tenant does not run in the caller's

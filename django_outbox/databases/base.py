@@ -76,7 +76,9 @@ _CLAIMABLE_IDS = """
 {with_busy}
 SELECT id FROM {table} {due_index} WHERE status = 'pending' AND {free} ORDER BY {order} LIMIT {rows}
 """
-# The conditions for ``Limits.known_pauses`` and ``Limits.only``. The bound on the due time ends the scan early.
+# The conditions that implement ``Limits.known_pauses`` (claim nothing if a pause of topics exists
+# that the relay does not know yet) and ``Limits.only`` (claim only the listed rows). The bound on
+# the due time ends the scan early.
 _NO_OTHER_PAUSE = (
     "NOT EXISTS (SELECT 1 FROM {pauses} AS pause WHERE pause.topics <> '' {others}) AND "
 )
@@ -90,17 +92,18 @@ CLAIM_LOCK_TIMEOUT = 10
 #: How many seconds the inbox waits for another worker that is handling the same message, or a
 #: message of the same aggregate.
 INBOX_LOCK_TIMEOUT = 5.0
-#: The shorter lock timeout for a message whose lock has already timed out once.
+#: The lock timeout in seconds for a message whose inbox lock has already timed out once. It is
+#: short, so that the worker does not wait for the same message again.
 _NEXT_LOCK_TIMEOUT = 0.1
-#: The maximum number of messages that are remembered because their lock timed out.
+#: The maximum number of message ids that are remembered so that they get ``_NEXT_LOCK_TIMEOUT``.
 _MOST_HELD = 1000
 #: The maximum number of rows and message bytes in one INSERT. MariaDB closes the connection if a
 #: statement exceeds 16 MiB, and escaping the quotes in JSON makes a statement larger.
 ROWS_PER_STATEMENT = 1000
 BYTES_PER_STATEMENT = 4 * 1024 * 1024
 
-#: Producers may manage their transactions manually, but all other outbox operations need
-#: autocommit.
+#: The error message for a connection whose autocommit is off. Producers may manage their
+#: transactions manually, but all other outbox operations need autocommit.
 AUTOCOMMIT_IS_OFF = (
     "DATABASES[{alias!r}]['AUTOCOMMIT'] is off, or set_autocommit(False) was called. The "
     "relay's changes would never be committed, so every message would be published again. "
@@ -172,7 +175,8 @@ NEW_COLUMNS = {
 }
 
 
-#: The status and published_at of a new row. A message for Debezium is stored as published.
+#: The SQL values of ``status`` and ``published_at`` for a new row. A message for Debezium is stored
+#: as published, because no relay sends it. Any other message is pending.
 SETTLED = """
 CASE {kind} WHEN 'debezium' THEN 'published' ELSE 'pending' END, CASE {kind} WHEN 'debezium' THEN {now} END
 """
@@ -270,8 +274,8 @@ class Database(ABC):
         message id, wait for that transaction.
         """
 
-    #: A FROM clause and a DELETE statement for the rows with the given ids. Neither waits for locks
-    #: on other rows.
+    #: The SQL templates that address rows by id: ``listed`` is a FROM clause, and ``delete_listed``
+    #: is a DELETE statement. Neither waits for locks on other rows.
     listed: ClassVar[str] = "{table} WHERE id IN ({ids})"
     delete_listed: ClassVar[str] = "DELETE FROM {table} WHERE id IN ({ids})"
     #: SQL expressions that convert columns to text when rows are copied for Debezium.
@@ -281,7 +285,8 @@ class Database(ABC):
     def copies_captured(self) -> bool:
         """Return whether messages for Debezium must be copied into a separate table.
 
-        This is necessary if the database cannot filter its log by row.
+        This is necessary if the database cannot limit its change log to certain rows of the outbox
+        table. Debezium would otherwise also send the messages that are meant for a relay.
         """
         return False
 
@@ -318,7 +323,9 @@ class Database(ABC):
                 cursor.execute(sql.format(**words), ())
 
     def is_same_as(self, alias: str) -> bool:
-        """Return whether another alias leads to the same outbox as this one."""
+        """Return whether the database alias ``alias`` uses the same outbox table as this object's
+        alias.
+        """
         ours, theirs = self.connection.settings_dict, connections[alias].settings_dict
         is_same = all(
             str(ours[key]) == str(theirs[key]) for key in ("ENGINE", "HOST", "PORT", "NAME")
@@ -357,12 +364,16 @@ class Database(ABC):
 
     @abstractmethod
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
-        """Claim messages in a new transaction, and return their ``CLAIMED_COLUMNS``."""
+        """Lease the due messages in a new transaction, and return one row for each of them.
+
+        Each row has the columns that ``CLAIMED_COLUMNS`` names.
+        """
 
     def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:
-        """Write the outcomes in a new transaction.
+        """Store the outcome of each claimed message in a new transaction.
 
-        Return the ids of the rows that were still leased.
+        Return the ids of the rows that were written, which are those whose lease still has this
+        ``token``.
         """
         statements = []
         if settled.published:
@@ -390,7 +401,9 @@ class Database(ABC):
         )
 
     def _transaction_for(self, statements: int) -> AbstractContextManager[CursorWrapper]:
-        """Return a context manager with a cursor for running this number of statements atomically.
+        """Return a context manager that yields a cursor and makes its statements one transaction.
+
+        ``statements`` is the number of statements that the caller will run.
 
         A single statement runs in autocommit mode, which saves two round trips.
         """
@@ -434,13 +447,18 @@ class Database(ABC):
         return new
 
     def prepare_inbox(self, *, is_on: bool) -> None:  # noqa: B027 - only PostgreSQL gains from it
-        """Say whether this thread's connection should keep the inbox's INSERT as a prepared statement.
+        """Turn the use of a prepared statement for the inbox's INSERT on or off, for this thread.
+
+        A prepared statement is faster on PostgreSQL. On other databases, this method does nothing.
 
         Only a worker that owns its connection should turn this on.
         """
 
     def insert_missing(self, rows: Sequence[Model]) -> None:
-        """Insert instances of one model in the caller's transaction, skipping existing keys."""
+        """Insert instances of one model in the caller's transaction.
+
+        An instance that would violate a unique constraint is skipped without an error.
+        """
         type(rows[0])._base_manager.using(self.alias).bulk_create(rows, ignore_conflicts=True)
 
     @abstractmethod
@@ -476,7 +494,10 @@ class Database(ABC):
         """Return the pieces of SQL that are specific to this database."""
 
     def blocked(self) -> Fragment:
-        """Return a SQL condition for rows that wait for an earlier row of their aggregate."""
+        """Return a SQL condition that matches blocked messages, together with its parameters.
+
+        A message is blocked while it waits for an earlier message of its aggregate.
+        """
         routes = outbox_settings().routes
         unordered = routes.topics_by_ordering(Ordering.NONE)
         blocking = routes.topics_blocked_by_dead()
@@ -500,13 +521,17 @@ class Database(ABC):
         rows = self._read_queue(*self._claiming(_CLAIMABLE_IDS, limits, rows=limits.rows))
         return [row_id for (row_id,) in rows]
 
-    #: The pieces of ``FIRST_PARKED`` that differ between databases.
+    #: The pieces of SQL that differ between databases in ``FIRST_PARKED``, the query that finds an
+    #: aggregate's earliest paused messages.
     parked_words: ClassVar[Mapping[str, str]] = PARKED_WORDS
 
     def first_parked(self, row_ids: Sequence[int], unordered: TopicSelection) -> set[int]:
-        """Return the ids of the first parked messages in the aggregates of these messages.
+        """Return the ids of the earliest paused messages in the aggregates of the given rows.
 
-        For each aggregate, these are the first one that was attempted and the first one that was not.
+        A paused message is *parked*: its due time is moved far into the future (see parking.py).
+        The result has up to two ids per aggregate: the earliest parked message that has been
+        attempted, and the earliest that has not. Messages whose topic is in ``unordered`` are
+        ignored.
         """
         loose, params = selected(unordered, self.dialect)
         sql = FIRST_PARKED.format(
@@ -553,7 +578,11 @@ class Database(ABC):
         return text, tuple(limits.due_since if each is DUE_SINCE else each for each in params)
 
     def _obeying_pauses(self, limits: Limits) -> str:
-        """Return the SQL conditions for ``known_pauses`` and ``only``, each followed by AND."""
+        """Return the SQL conditions that make a claim respect pauses, each followed by AND.
+
+        With ``limits.known_pauses``, nothing is claimed if any other pause of topics exists. With
+        ``limits.only``, only the listed rows are claimed.
+        """
         sql = ""
         if limits.known_pauses is not None:
             known = ", ".join(map(str, limits.known_pauses))
@@ -585,10 +614,11 @@ class Database(ABC):
         newest_first: bool,
         most: int | None,
     ) -> list[tuple[Any, ...]]:
-        """Return the messages that are in any queryset of ``parts`` and match ``wanted``.
+        """Search the messages in the sliced querysets ``parts`` for those that match the filter
+        ``wanted``.
 
-        Each result has the id, the status, the topic, the start of the last error, and whether the
-        message is in flight.
+        Return up to ``most`` tuples, ordered by id. Each has the id, the status, the topic, the
+        first ``head`` characters of the last error, and whether the message is in flight.
         """
         return bounded.search(
             self.connection, parts, wanted, head, newest_first=newest_first, most=most
@@ -602,7 +632,11 @@ class Database(ABC):
         raise NotSupportedError(f"{self.vendor} does not support LISTEN and NOTIFY.")
 
     def problems(self) -> list[tuple[str, str]]:
-        """Return a (problem, hint) pair for each unsuitable setting, without connecting."""
+        """Check this database's Django settings, and return a (problem, hint) pair for each
+        mistake.
+
+        The system checks call this method. It does not connect to the database.
+        """
         if self.connection.features.supports_timezones:
             return []
         zone = self.connection.settings_dict["TIME_ZONE"] if settings.USE_TZ else settings.TIME_ZONE
@@ -650,15 +684,18 @@ class Database(ABC):
         return False
 
     def begin_effect(self) -> str | None:
-        """Mark the point in the open transaction at which a consumer's handler starts.
+        """Record the state of the open transaction just before a consumer's handler runs.
 
-        The handler may catch database errors. Afterwards, pass the returned value to
-        ``refuse_undone()`` to find out whether such an error has broken the transaction.
+        The handler may catch a database error that has rolled its writes back. To detect that, pass
+        the returned value to ``refuse_undone()`` after the handler has returned.
         """
         return None
 
     def refuse_undone(self, effect: str | None) -> None:
-        """Raise ``EffectUndone`` if the writes since ``begin_effect()`` cannot be committed.
+        """Raise ``EffectUndone`` if the handler's writes since ``begin_effect()`` cannot be
+        committed.
+
+        This happens if the handler caught a database error that broke the transaction.
 
         Without this check, Django would silently roll them back, or commit only the later writes.
         """
@@ -700,7 +737,8 @@ class Database(ABC):
 
     @contextmanager
     def transaction_between_claims(self) -> Iterator[CursorWrapper]:
-        """Open a transaction in which pending messages can be locked safely, and yield a cursor.
+        """Open a transaction for changing pending messages without disturbing their order. Yield a
+        cursor.
 
         On some databases, a claim would skip the locked messages and take later messages of their
         aggregate. On those databases, no relay claims ordered messages during this transaction, so
@@ -717,9 +755,11 @@ class Database(ABC):
         """
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:  # noqa: B027 - most need not be told
-        """Make the rest of the transaction read tables in index order.
+        """Make PostgreSQL's planner prefer index scans for the rest of the transaction.
 
         The planner's statistics are unreliable for a queue table, whose contents change quickly.
+
+        On other databases, this method does nothing.
         """
 
     def notice_lost_server(self) -> None:  # noqa: B027 - a setting of one driver
@@ -738,7 +778,7 @@ class Database(ABC):
     def refresh_connection(self) -> None:
         """Close this thread's connection if it is broken or too old.
 
-        Call it between loop iterations.
+        Long-running processes call this between loop iterations, as Django does between requests.
         """
         refresh(self.connection)
 

@@ -87,7 +87,11 @@ def grouped_parts(
     by: Sequence[str],
     oldest: str,
 ) -> list[Group]:
-    """Group the rows of several sliced querysets with the same columns. Return all groups, largest first."""
+    """Group the rows of several sliced querysets together by the columns in ``by``.
+
+    Return all groups, largest first. Each includes its minimum value of the column ``oldest``. The
+    querysets must select the same columns.
+    """
     compiled = [compat.sql_of(part) for part in parts]
     rows = " UNION ALL ".join(f"SELECT * FROM ({sql}) AS part" for sql, _ in compiled)
     statement = _GROUPED.format(rows=rows, by=", ".join(by), oldest=oldest, most=2**31 - 1)

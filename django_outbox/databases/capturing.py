@@ -22,9 +22,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.databases import compat, database_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
-#: The name of the publication. It is also the prefix of the connector's heartbeat log messages.
+#: The name of the PostgreSQL publication that Debezium reads. It is also the prefix of the
+#: connector's heartbeat log messages.
 PUBLICATION: Final = "django_outbox"
-#: Seconds to wait for a slot to advance. Kafka Connect confirms its position once a minute by default.
+#: How many seconds to wait for Debezium's replication slot to advance. Kafka Connect confirms its
+#: position once a minute by default.
 SLOT_WAIT: Final = 120
 
 
@@ -57,7 +59,10 @@ def heartbeat_topic(alias: str) -> str:
 
 
 class Log(ABC):
-    """The change log of one database, which a Debezium connector reads as the given ``user``."""
+    """A database's change log, as seen by the Debezium connector that connects as ``user``.
+
+    A subclass generates the connector's settings and checks the server's configuration.
+    """
 
     #: The settings that all connectors for this database vendor share.
     settings: ClassVar[Mapping[str, str]] = {}

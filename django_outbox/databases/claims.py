@@ -64,7 +64,10 @@ class Dialect:
 
     now: str
     matches: str
-    """A condition that the topic matches a regular expression, always case-sensitively."""
+    """A SQL condition that is true if the topic matches the regular expression in its parameter.
+
+    The match is always case-sensitive.
+    """
     seconds_until_due: str
     """An expression for the number of seconds until ``available_at``."""
     due: str
@@ -76,13 +79,18 @@ class Dialect:
     force_index: str = ""
     """A clause that forces the database to use the index whose name replaces ``{}``."""
     id_in_list: str = ""
-    """A condition that the id is in a JSON list, which is the condition's only parameter."""
+    """A SQL condition that is true if the row's id is in the JSON list that is its only parameter.
+    """
     indexes_busy_aggregates: bool = False
-    """Whether the index of busy rows can be searched by aggregate. That needs partial indexes."""
-    failed: str = ""
-    """A SELECT that returns the fields of ``FailedAttempt`` and a ``token`` column.
+    """Whether the database can look up an aggregate's attempted, pending rows in an index.
 
-    Its parameters are the lease token and a JSON list of rows.
+    This needs support for partial indexes.
+    """
+    failed: str = ""
+    """A SELECT that turns a JSON list of ``FailedAttempt`` values into rows, so that one UPDATE can
+    store them all.
+
+    Its parameters are the lease token, which becomes the column ``token``, and the JSON list.
     """
 
 
@@ -166,12 +174,14 @@ AND (aggregate_type, aggregate_id, topic)
 # one. A claim that has to skip many blocked rows still uses the sets for the later rows, because
 # a hash lookup is much cheaper than an index search.
 
-#: The number of busy rows above which aggregates are searched for one by one. Below it the sets
-#: are cheap, and the batches that a few relays have in flight do not reach it.
+#: If more rows than this are busy (pending and already attempted), a claim looks up each
+#: candidate's aggregate in the index instead of reading all busy rows. Reading fewer rows is cheap,
+#: and the batches that a few relays have in flight do not reach this number.
 MANY_BUSY_ROWS = 4000
-#: The number of candidates that are checked in this way, in addition to the claim's batch size.
+#: The number of due rows, in addition to the batch size, for which a claim looks up the aggregate
+#: in the index when there are more than ``MANY_BUSY_ROWS`` busy rows.
 SEARCHED_CANDIDATES = 2000
-#: The most busy rows that one search reads.
+#: The maximum number of busy rows that are read to decide whether one candidate is blocked.
 ROWS_PER_SEARCH = 20
 
 _FRONT = """
@@ -369,9 +379,11 @@ def _truth(value: bool) -> str:
 # Values of ``last_error`` that a claim reads. They are stored and written into SQL: do not change them.
 
 NOT_COUNTED = "No attempt was counted: "
-#: The row was in flight, possibly beside others, when its lease expired.
+#: The ``last_error`` of a message that was in flight when a lease expired. It may have crashed the
+#: relay, so it is published alone next time.
 SUSPECT = f"{NOT_COUNTED}a relay died or lost its lease, so the message is published alone"
-#: Written before a suspect row is published. If this lease expires too, the attempt counts.
+#: The ``last_error`` that is stored just before a suspect message is published alone. If this lease
+#: expires too, the message is taken to be the cause, and the attempt counts.
 ALONE = "A relay died or lost its lease, so the message was published alone"
 
 #: The assignments that a claim makes in addition to the lease. A row that still has a lease token
@@ -538,7 +550,7 @@ class FailedAttempt(NamedTuple):
     is_charged: int
     """1 if the attempt counts, or 0 if it does not because the message is unroutable."""
     refund: int = 0
-    """An additional number to subtract from ``attempts``."""
+    """The number of earlier attempts that must not count, and are subtracted from ``attempts``."""
     cause: str = ""
 
 

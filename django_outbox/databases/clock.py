@@ -53,7 +53,10 @@ def read_clock(alias: str) -> datetime:
 
 
 def as_stored(value: datetime, connection: BaseDatabaseWrapper) -> datetime:
-    """Convert an aware datetime to the form that a parameter of raw SQL needs."""
+    """Convert an aware datetime to a parameter for raw SQL.
+
+    The result is naive UTC if the database has no time zone support.
+    """
     if connection.features.supports_timezones:
         return value
     return value.astimezone(UTC).replace(tzinfo=None)

@@ -1,4 +1,4 @@
-"""All uses of private APIs of Django's SQL backends and query compiler in the outbox and inbox.
+"""Wrappers for every private API of Django's database layer that the outbox and inbox use.
 
 Each use has a test in tests/integration/databases/test_compat.py, which fails when a new release
 changes what this module relies on. Django's interface for database backends
@@ -101,7 +101,7 @@ def loaded_state(alias: str) -> ModelState:
 
 
 def ddl_statement(sql: str) -> Statement:
-    """Return the SQL as the object that a schema editor expects from an index."""
+    """Wrap the SQL in a ``Statement``, which Django expects ``Index.create_sql()`` to return."""
     return Statement(sql)
 
 
@@ -126,7 +126,10 @@ def uses_psycopg3() -> bool:
 
 
 def is_repeatable_read(connection: Any) -> bool:
-    """Return whether ``OPTIONS`` set REPEATABLE READ. Connects if necessary."""
+    """Return whether the database's ``OPTIONS`` set the isolation level REPEATABLE READ.
+
+    The function connects if necessary.
+    """
     from django.db.backends.postgresql.psycopg_any import IsolationLevel
 
     if connection.connection is None:
@@ -135,7 +138,11 @@ def is_repeatable_read(connection: Any) -> bool:
 
 
 def sees_later_commits(connection: Any) -> bool:
-    """Return whether ``OPTIONS`` leave transactions below REPEATABLE READ. Connects if necessary."""
+    """Return whether a transaction on this connection sees what others commit after it began.
+
+    This is true unless the database's ``OPTIONS`` set REPEATABLE READ or SERIALIZABLE. The function
+    connects if necessary.
+    """
     from django.db.backends.postgresql.psycopg_any import IsolationLevel
 
     connection.ensure_connection()

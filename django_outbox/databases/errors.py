@@ -13,33 +13,40 @@ from typing import Any
 from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError
 
-#: Serialization failure, deadlock, lock not available within lock_timeout.
+#: PostgreSQL's SQLSTATEs after which a transaction can be retried: serialization failure, deadlock
+#: and lock timeout.
 _RETRYABLE_STATES = frozenset({"40001", "40P01", "55P03"})
-#: Deadlock, lock wait time-out, record changed since it was read (MariaDB, innodb_snapshot_isolation).
+#: MySQL's error numbers after which a transaction can be retried: deadlock, lock timeout, and
+#: "record has changed since last read" (MariaDB with innodb_snapshot_isolation).
 _RETRYABLE_NUMBERS = frozenset({1213, 1205, 1020})
 
-#: The server has shut down, crashed, not yet started or become a standby, the session timed out, or
-#: there are too many connections. ``is_disconnect`` adds class 08 (connection exceptions).
+#: PostgreSQL's SQLSTATEs that count as a lost connection: the server has shut down, crashed, not
+#: yet started or become a standby, the session timed out, or there are too many connections.
+#: ``is_disconnect`` adds class 08 (connection exceptions).
 _GONE_STATES = frozenset({"57P01", "57P02", "57P03", "57P05", "25P03", "25P04", "53300", "25006"})
-#: Too many connections, shutdown, cannot connect, gone away, lost, killed, idle too long, read-only.
+#: MySQL's error numbers that count as a lost connection: the server has too many connections, is
+#: shutting down, is unreachable or is read-only, or the session was lost, killed or idle for too
+#: long.
 _GONE_NUMBERS = frozenset(
     {0, 1040, 1053, 1129, 1203, 1290, 1792, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031}
 )
-#: The statement timed out or was cancelled. ``_is_overload`` adds class 53 (the server has run out
-#: of disk space, memory or connections).
+#: PostgreSQL's SQLSTATEs that mean overload: the statement timed out or was cancelled.
+#: ``_is_overload`` adds class 53 (the server has run out of disk space, memory or connections).
 _OVERLOADED_STATES = frozenset({"57014"})
-#: The server is out of disk space, memory or temporary space, or a statement timed out or was
-#: cancelled.
+#: MySQL's error numbers that mean overload: the server is out of disk space, memory or temporary
+#: space, or a statement timed out or was cancelled.
 _OVERLOADED_NUMBERS = frozenset({1021, 1037, 1038, 1041, 1114, 3024, 1969, 1317})
 
-#: MongoDB: a member is unreachable, shutting down or no longer the primary, or too few members confirmed a write.
+#: MongoDB's error codes that count as a lost connection: a server of the replica set is
+#: unreachable, shutting down or no longer the primary, or too few servers confirmed a write.
 _MONGODB_GONE_CODES = frozenset(
     {6, 7, 64, 89, 91, 133, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436}
 )
-#: MongoDB: another transaction has written the document (WriteConflict), or holds a lock (LockTimeout).
+#: MongoDB's error codes for a conflict: another transaction has written the document
+#: (WriteConflict), or holds a lock (LockTimeout).
 _MONGODB_CONFLICT_CODES = frozenset({112, 24})
 
-#: A table or a column that does not exist.
+#: How PostgreSQL, MySQL and SQLite report that a table or a column does not exist.
 _UNKNOWN_STATES = frozenset({"42P01", "42703"})
 _UNKNOWN_NUMBERS = frozenset({1146, 1054})
 _UNKNOWN_TEXTS = ("no such table", "no such column", "has no column named")

@@ -36,7 +36,8 @@ logger = logging.getLogger("django_outbox.databases.listening")
 _LOCK_SPACE = 0x6F62 << 48
 CLAIM_LOCK, SLEEP_LOCK = 1, 2
 
-#: How many milliseconds a relay waits for producers' open transactions before it sleeps.
+#: How many milliseconds a relay waits for the lock with which it announces that it sleeps.
+#: Producers' open transactions hold that lock.
 ANNOUNCE_TIMEOUT = 100
 #: How many seconds to wait before reconnecting if the server refused the connection.
 REFUSED_INTERVAL = 30.0
@@ -79,7 +80,11 @@ class PostgreSQLListener(WorkListener):
     """
 
     def __init__(self, alias: str, table: str, *, announces: bool = True) -> None:
-        """Pass ``announces=False`` if the table's writers always notify, so that no lock is needed."""
+        """Create a listener for new rows in ``table``, without connecting.
+
+        Pass ``announces=False`` if the table's writers always send a notification. The listener
+        then does not take the lock that tells writers that it is sleeping.
+        """
         self._announces = announces
         self._alias = alias
         self._table = table

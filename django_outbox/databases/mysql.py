@@ -62,7 +62,8 @@ _INSERT = """
 INSERT INTO {table} ({columns}, available_at, created_at, status, published_at) VALUES {rows}
 """
 _VALUES = f"({', '.join(['%s'] * len(NEW_COLUMNS))}, {{due}}, {NOW}, {{settled}})"
-#: The status and published_at of a new row. A message for Debezium is stored as published.
+#: The SQL values of ``status`` and ``published_at`` for a new row, keyed by whether the message is
+#: for Debezium. Such a message is stored as published.
 _SETTLED = {True: f"'published', {NOW}", False: "'pending', NULL"}
 #: Adds hyphens to the 32 hexadecimal digits of a UUID.
 _HYPHENATED = "INSERT(INSERT(INSERT(INSERT({}, 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-')"
@@ -181,7 +182,8 @@ SHOW SESSION VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format', 'wsre
 """
 
 
-#: Maps each row id to its aggregate, or to None if the message is unordered.
+#: The rows that a claim may take. Each row id maps to the row's aggregate, or to None if the
+#: message is unordered.
 _Candidates: TypeAlias = dict[int, tuple[str, ...] | None]
 
 

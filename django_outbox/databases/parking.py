@@ -1,4 +1,4 @@
-"""Move paused rows out of the range that claims read, and back again.
+"""Hide paused messages and deliveries from claims by moving their due time, and restore them.
 
 A row is *parked* by adding 7,200 years to its due time. It stays pending, keeps its order among the other
 parked rows, and gets its exact due time back when it is restored. docs/decisions/pauses.md gives the reasons.
@@ -13,10 +13,11 @@ from django.conf import settings
 from django.db import connections
 from django.db.models import DateTimeField, F, Func, Q
 
-#: The calendar repeats every 400 years, so the shift changes only the year. Rows are stored with it: keep it.
+#: The number of years that are added to the due time of a paused row. The calendar repeats every
+#: 400 years, so only the year changes. Do not change this number, because stored rows depend on it.
 _YEARS: Final = 7200
 SHIFT: Final = timedelta(days=146_097 * _YEARS // 400)
-#: A due time in this range means that the row is parked.
+#: A due time in this range means that the row is parked: a pause has moved it into the far future.
 PARKED_FROM: Final = datetime(9100, 1, 1, tzinfo=UTC)
 PARKED_UNTIL: Final = datetime(9700, 1, 1, tzinfo=UTC)
 
@@ -46,7 +47,8 @@ FROM {table} AS one WHERE id IN ({ids})
 """
 _FROM, _UNTIL = (f"'{each:%Y-%m-%d %H:%M:%S}'" for each in (PARKED_FROM, PARKED_UNTIL))
 _SAME_ID: Final = "aggregate_id = one.aggregate_id"
-#: The words of ``FIRST_PARKED``. Only PostgreSQL needs the ranges.
+#: The conditions that are inserted into the ``FIRST_PARKED`` template. Only PostgreSQL needs them
+#: written as ranges.
 PARKED_WORDS: Final = {
     "parked": f"available_at >= {_FROM} AND available_at < {_UNTIL}",
     "from_first_parked": _SAME_ID,
@@ -60,19 +62,22 @@ POSTGRESQL_PARKED_WORDS: Final = PARKED_WORDS | {
 
 
 def is_parked() -> Q:
-    """Return a filter for the pending messages or deliveries that are parked."""
+    """Return a filter for the messages or deliveries whose due time a pause has moved far ahead."""
     zone = UTC if settings.USE_TZ else None
     first, end = (each.replace(tzinfo=zone) for each in (PARKED_FROM, PARKED_UNTIL))
     return Q(available_at__gte=first, available_at__lt=end)
 
 
 def is_parked_time(due: datetime) -> bool:
-    """Return whether a pending row with this due time is parked."""
+    """Return whether this due time is one that a pause has moved into the far future."""
     return PARKED_FROM.year <= due.year < PARKED_UNTIL.year
 
 
 def shifted(alias: str, *, parks: bool) -> Any:
-    """Return the value for ``available_at`` that parks a row or, if ``parks`` is false, restores it."""
+    """Return an expression for ``available_at`` that hides a paused row from claims or restores it.
+
+    If ``parks`` is true, the expression adds 7,200 years. Otherwise it subtracts them.
+    """
     due, template = F("available_at"), _SHIFTED.get(connections[alias].vendor)
     if template is None:
         return due + SHIFT if parks else due - SHIFT

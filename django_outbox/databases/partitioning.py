@@ -66,7 +66,8 @@ _KEPT = "EXISTS (SELECT FROM {leaf} WHERE status = '{status}' {younger})"
 _DELIVERED = """
 EXISTS (SELECT FROM {deliveries} AS delivery JOIN {leaf} USING (message_id) WHERE {condition})
 """
-#: The deliveries that need their message. Each condition has an index.
+#: SQL conditions for unfinished or dead deliveries, whose message must therefore be kept. Each
+#: condition can use an index.
 _NEEDING = ("delivery.status = 'pending'", "delivery.status IN ('blocked', 'dead')")
 _YOUNGER = "AND {column} >= statement_timestamp() - %s * INTERVAL '1 second'"
 #: For each status, the column from which the retention period is measured.

@@ -173,7 +173,7 @@ def _insert_one_processed_sql(table: str, max_wait: float) -> str:
 
 
 _DELAYED = f"{NOW} + %s * INTERVAL '1 second'"
-#: The available_at, status and published_at of a message for Debezium.
+#: The SQL values of ``available_at``, ``status`` and ``published_at`` for a message for Debezium.
 _CAPTURED = f"{NOW}, 'published', {NOW}"
 # A past due time is replaced with the current time. Otherwise the message would overtake earlier
 # messages of its aggregate.
@@ -359,7 +359,9 @@ class PostgreSQL(Database):
         return cast("DatabaseWrapper", connections[self.alias])
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
-        """Return the time and the results, with planner settings that suit limited queries.
+        """Return the database's current time, followed by the result of each query.
+
+        The queries run with special planner settings.
 
         Most published messages have an attempt, so the planner greatly overestimates how many pending ones do.
         The settings keep it from scanning the table, from giving up hashed subqueries, and from JIT compilation.
@@ -595,7 +597,7 @@ class PostgreSQL(Database):
         return self._claim_rows(replace(limits, due_since=None), lease) if would_overtake else rows
 
     def _read_queue(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
-        # The rule relies on the same planner settings here as in a claim.
+        # The query needs the same planner settings as a claim to be fast.
         if self.is_in_transaction:
             return super()._read_queue(sql, params)
         return self._run_prepared([f"SELECT {_PLANNER_SETTINGS}", sql], params)
@@ -605,7 +607,7 @@ class PostgreSQL(Database):
     ) -> Sequence[Sequence[Any]]:
         """Run the statements in one transaction and one round trip. Return the last one's rows.
 
-        They are not prepared if ``is_reused`` is false.
+        The statements run as prepared statements if possible, unless ``is_reused`` is false.
         """
         if not is_reused:
             with self._transaction_for(1) as cursor:
@@ -643,7 +645,8 @@ class PostgreSQL(Database):
             calls.append(_CLAIM_SETTINGS.format(max_wait=CLAIM_LOCK_TIMEOUT))
         if not limits.unordered.is_everything:
             calls.append(self._claim_lock)
-            # If the claim gets this lock, no transaction holds a row or can start to hold one.
+            # If the claim gets this lock, no transaction has announced that it locks a pending row,
+            # and none can do so until the claim ends.
             is_held = f"NOT pg_try_advisory_xact_lock({lock_key(self._oid(), HELD_ROWS_LOCK)})"
             calls.append(f"set_config('django_outbox.rows_are_held', ({is_held})::text, TRUE)")
         return [f"SELECT {', '.join(calls)}"] if calls else []
@@ -780,5 +783,5 @@ class PostgreSQL(Database):
             yield mine
 
     def _oid(self) -> str:
-        """Return SQL for the table's OID, which distinguishes it from tables in other schemas."""
+        """Return a SQL expression for the outbox table's OID, which is unique across schemas."""
         return f"'{self.table}'::regclass::oid"

@@ -61,11 +61,14 @@ class RabbitMQBroker(Broker):
         return " or ".join(map(str, configured_connection(self.alias).addresses))
 
     def queues(self) -> Sequence[WorkQueue]:
-        """Return the configured queues that consumers read."""
+        """Return the queues in ``OUTBOX["TOPOLOGY"]`` from which consumers receive messages."""
         return topology(self.alias).queues
 
     def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
-        """Declare exchanges, queues and bindings."""
+        """Create the configured exchanges, queues and bindings, and yield the result for each.
+
+        With ``dry_run``, only report what exists and what is missing.
+        """
         connection = configured_connection(self.alias)
         return declare(topology(self.alias), connection, dry_run=dry_run)
 
@@ -110,12 +113,16 @@ class RabbitMQBroker(Broker):
         return RabbitMQDeadLetters(topology(self.alias), configured_connection(self.alias))
 
     def monitor(self, unlisted: Sequence[str]) -> RabbitMQMonitor:
-        """Return a new monitor for the configured queues and those in ``unlisted``."""
+        """Return a new monitor that reads the length and the number of consumers of each queue.
+
+        It covers the queues in ``OUTBOX["TOPOLOGY"]`` and the further queues named in ``unlisted``.
+        """
         return RabbitMQMonitor(topology(self.alias), configured_connection(self.alias), unlisted)
 
     @contextmanager
     def destination(self, consumer: str, queue: str) -> Iterator[Destination]:
-        """Yield a destination that publishes directly to the consumer's queue.
+        """Yield an object that replays messages to one consumer by publishing directly to its
+        queue.
 
         Its connection is closed when the ``with`` block ends.
         """

@@ -34,7 +34,11 @@ def valid_topology() -> Topology | None:
 
 
 def check_partitions(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about queues whose aggregates can change partition when RabbitMQ restarts."""
+    """Warn about queues with more than 64 partitions.
+
+    With that many, a restart of RabbitMQ can move an aggregate to another partition, so that its
+    events are handled out of order.
+    """
     if outbox_settings().topology and (planned := valid_topology()):
         for queue in planned.queues:
             if queue.is_ordered and not queue.has_buckets:

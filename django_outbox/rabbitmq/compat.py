@@ -55,12 +55,18 @@ _PIECE_BYTES: Final = 64 * 1024
 
 
 class IOServices(SelectorIOServicesAdapter):
-    """A version of pika's I/O services that inserts a ``_Stream`` into each connection."""
+    """pika's I/O services, extended so that all data of a connection passes through a ``_Stream``.
+
+    The stream combines small writes and decodes received messages itself, which is faster than
+    pika.
+    """
 
     def __init__(self, loop: IOLoop, on_delivery: Callable[[RawDelivery], object] | None) -> None:
         super().__init__(loop)
         self.stream: _Stream | None = None
-        """The stream of the most recent connection."""
+        """The ``_Stream`` adapter of the most recent connection, or None before the first
+        connection.
+        """
         self._on_delivery = on_delivery
 
     def create_streaming_connection(

@@ -47,7 +47,11 @@ class CloseReason:
     text: str
     """A description that never contains a password or a value from a message."""
     outcome: Outcome = Outcome.BROKER_DOWN
-    """The outcome for unconfirmed messages. REJECTED means that the broker refused one of them."""
+    """The outcome to report for the messages that the broker had not confirmed yet.
+
+    ``REJECTED`` means that the broker closed the connection or channel because it refused a
+    message.
+    """
     code: int = 0
     """The AMQP reply code, if the broker closed because of something that the client sent."""
 
@@ -76,7 +80,7 @@ class Connection:
     ) -> None:
         self._untried: deque[pika.ConnectionParameters] = deque()
         self.close_reason: CloseReason | None = None
-        """None until the connection closes. A closed connection cannot be reopened."""
+        """Why the connection closed, or None if it has not closed. It cannot be reopened."""
         self.loop = IOLoop()
         self.pika: Any = None
         """The ``pika.SelectConnection`` for the address that is currently being tried or used."""
@@ -86,7 +90,8 @@ class Connection:
         self._calls: deque[Callable[[], object]] = deque()
         self._was_opened = False
         self._reason: CloseReason | None = None
-        """Why the thread must end.
+        """The reason for which the I/O thread is shutting down, or None while it should keep
+        running.
 
         The first reason is kept, because later errors from pika are only its consequences.
         """

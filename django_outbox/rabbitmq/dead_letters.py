@@ -53,9 +53,10 @@ from django_outbox.rabbitmq.topology import (
     Topology,
 )
 
-#: The number of dead letters that are kept in memory at a time.
+#: The maximum number of dead letters that are read from RabbitMQ into memory at a time.
 _PORTION: Final = 100
-#: The number of dead letters that are moved to the table before the queue's lock is released.
+#: The number of dead letters that one call moves from RabbitMQ to the database. The call then
+#: releases the queue's lock, so that other readers get a chance.
 _MOVED_AT_ONCE: Final = 5_000
 #: The headers that a quorum queue changes when it redelivers a message.
 _DELIVERY_COUNTERS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
@@ -87,7 +88,7 @@ class RabbitMQDeadLetters:
         self._connection = connection
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return the names of the dead-letter queues for these queues, or all if none is given.
+        """Return the names of the dead-letter queues of these queues, or of all configured queues.
 
         A name that is not in ``TOPOLOGY`` is treated as a dead-letter queue itself.
         """
@@ -115,7 +116,11 @@ class RabbitMQDeadLetters:
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly."""
+        """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly.
+
+        At most ``most`` dead letters of ``queue`` are read. The result counts what was done with
+        them.
+        """
         with closing(AskingConnection(self._connection, "dead letters")) as broker:
             _lock_queue(broker, queue)
             visit = Visit(total=_count(broker, queue))
@@ -128,7 +133,13 @@ class RabbitMQDeadLetters:
 
     @quiet_pika()
     def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        """Pass dead letters to ``keep``, and acknowledge those that it has stored."""
+        """Move dead letters out of a RabbitMQ queue, and return the numbers of moved and refused
+        ones.
+
+        ``keep`` is called with each chunk and stores it in the database. Only the dead letters that
+        it has stored are removed from the queue. Nothing is moved if another process is reading the
+        queue.
+        """
         with closing(AskingConnection(self._connection, "dead letters")) as broker:
             is_ours = _try_lock(broker, queue)
             visit = Visit(total=_count(broker, queue))
@@ -154,12 +165,18 @@ class RabbitMQDeadLetters:
             return visit
 
     def restore(self, raw: RawLetter) -> DeadLetter:
-        """Parse a dead letter that was moved to the table."""
+        """Rebuild a ``DeadLetter`` from the AMQP data that was stored when it was moved to the
+        database.
+        """
         return _letter(_restored(raw))
 
     @contextmanager
     def returning(self, queue: str) -> Iterator[SendBack]:
-        """Yield a function that publishes moved dead letters to their original queue."""
+        """Yield a function that requeues dead letters that are stored in the database.
+
+        The function publishes them to the queue in which they failed, and returns the positions of
+        those that RabbitMQ confirmed. ``queue`` is the dead-letter queue that they were taken from.
+        """
 
         def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
             deliveries = [_restored(raw, tag) for tag, raw in enumerate(raws)]
@@ -458,7 +475,10 @@ def _taken(delivery: Delivery) -> TakenLetter:
 
 
 def _restored(raw: RawLetter, tag: int = 0) -> Delivery:
-    """Return a moved dead letter as a delivery. It has no subscription, so it cannot be acknowledged."""
+    """Rebuild a ``Delivery`` from a dead letter that is stored in the database.
+
+    The result has no subscription, so it cannot be acknowledged.
+    """
     exchange, key, properties, body = (value or b"" for _, value in raw)
     nobody, parsed = cast("Subscription", None), parse_properties(properties)
     return Delivery(nobody, tag, "", exchange.decode(), key.decode(), False, parsed, body)

@@ -214,7 +214,8 @@ def utf8(text: str, part: str) -> bytes:
 
 #: A cached encoder for strings that repeat between messages: header names, topics and the source.
 _known_short = lru_cache(maxsize=2048)(_short)
-#: The encoded header name of each attribute, followed by the type tag for a long string.
+#: The encoded AMQP header name of each CloudEvents attribute, followed by the type tag for a long
+#: string.
 _ATTRIBUTE_NAMES: Final = {name: _short(f"ce-{name}", name) + b"S" for name in ATTRIBUTES}
 _JSON: Final = _short(JSON_CONTENT_TYPE, "content_type")
 _BUCKET_HEADERS: Final = {name: _short(name, name) + _TRUE for name in BUCKETS}
@@ -388,7 +389,7 @@ class RawProperties(NamedTuple):
     expiration: str | bytes | None = None
     message_id: str | bytes | None = None
     timestamp: int | None = None
-    """Seconds since 1970."""
+    """The AMQP ``timestamp`` property, in seconds since 1970."""
     type: str | bytes | None = None
     user_id: str | bytes | None = None
     app_id: str | bytes | None = None

@@ -33,7 +33,10 @@ class RabbitMQMonitor:
 
     @quiet_pika()
     def read(self) -> list[QueueDepth]:
-        """Return the figures of each queue, or raise ``BrokerUnavailable``."""
+        """Return the message and consumer counts of each queue.
+
+        :raises BrokerUnavailable: If RabbitMQ cannot be reached.
+        """
         if self._connection is None or self._connection.is_closed:
             self._connection = AskingConnection(self._options, "monitor")
         return [self._depth(self._connection, each) for each in self.queues]
@@ -59,7 +62,8 @@ class RabbitMQMonitor:
             depth,
             backlog=sum(messages for messages, _ in counts),
             retrying=_total(connection, waits) if waits else None,
-            # A partition without a consumer is not served, whatever the others have.
+            # Report the minimum, because one partition without a consumer is enough to leave
+            # messages unhandled.
             attached=min(consumers for _, consumers in counts),
         )
 
@@ -72,7 +76,10 @@ def _total(connection: AskingConnection, names: Sequence[str]) -> int | None:
 def _counts(
     connection: AskingConnection, names: Sequence[str]
 ) -> list[tuple[int, int]] | CloseReason:
-    """Return the number of messages and of consumers of each queue, or the reason for the first refusal."""
+    """Return a (messages, consumers) pair of counts for each named queue.
+
+    If RabbitMQ refuses to report on a queue, return its reason instead of the list.
+    """
 
     def ask(name: str) -> tuple[int, int] | CloseReason:
         answer = connection.ask(

@@ -82,7 +82,10 @@ class ConnectionOptions:
     virtual_host: str | None = None
     """The virtual host, or None to use the one in each URL."""
     heartbeat: int = 30
-    """The connection is closed if nothing arrives for this long plus five seconds."""
+    """The AMQP heartbeat timeout in seconds.
+
+    The connection is closed if nothing arrives for this long plus five seconds.
+    """
     blocked_connection_timeout: float = 300.0
     """The connection is closed if the broker blocks it for this long."""
     socket_timeout: float = 4.0

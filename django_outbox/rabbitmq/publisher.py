@@ -1,4 +1,4 @@
-"""Publish persistent, mandatory messages to RabbitMQ with pipelined confirms.
+"""Publish messages to RabbitMQ, and wait for the broker to confirm them.
 
 The publisher sends a whole batch and then waits for its confirms. All threads of a process share
 one connection. It is opened on first use, and again after it closes or the process forks.
@@ -50,9 +50,11 @@ from django_outbox.rabbitmq.topology import WorkQueue
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
 #: The names of all options that this publisher accepts.
 OPTIONS: Final = CONNECTION_KEYS | {"EXCHANGE", "MANDATORY", "CONFIRM_TIMEOUT"}
-#: Extra seconds that the I/O thread is given to report a timeout.
+#: Seconds that the caller waits beyond a batch's deadline, so that the I/O thread can report the
+#: timeout itself.
 _GRACE: Final = 1.0
-#: Seconds to wait for the broker to answer a probe, not counting the time to connect.
+#: Seconds to wait for the answer when testing whether the broker accepts messages, not counting the
+#: time to connect.
 _PROBE_TIMEOUT: Final = 5.0
 
 
@@ -278,9 +280,10 @@ class PendingConfirms:
     """
 
     def __init__(self, messages: Sequence[Outgoing], confirm_timeout: float) -> None:
-        """Create a batch.
+        """Start tracking the confirms for these messages.
 
-        A batch without messages is a probe, which finishes as soon as the broker responds.
+        A batch without messages only tests the connection, and finishes as soon as the broker
+        responds.
         """
         self.messages = messages
         self.confirm_timeout = confirm_timeout
@@ -350,7 +353,11 @@ class PendingConfirms:
         return self._is_over.wait(max(seconds, 0))
 
     def result(self) -> tuple[list[Receipt], list[Outgoing]]:
-        """Return the receipts, and the messages suspected of making the broker close the channel."""
+        """Return the batch's receipts, and the messages whose outcome is still unknown.
+
+        The second list is empty unless the broker closed the channel because of one message without
+        saying which. The caller sends those messages again in smaller batches to find that message.
+        """
         receipts, reason = list(self.receipts), self.close_reason
         if reason is None:
             return receipts, []
@@ -393,7 +400,8 @@ _BACKLOG_PAUSE: Final = 0.005
 #: Seconds to wait for the confirms of messages that the broker accepted before it blocked the
 #: connection.
 _BLOCKED_GRACE: Final = 1.0
-#: The fraction of a batch's timeout after which the broker is probed.
+#: When this fraction of a batch's confirm timeout has passed, the connection tests whether the
+#: broker still responds.
 _PROBE_AFTER: Final = 0.75
 _NO_ANSWER: Final = CloseReason("the broker does not answer")
 

@@ -59,7 +59,11 @@ class Republisher:
     def retry(
         self, delivery: Delivery, delay: timedelta, attempts: int, *, may_be_poison: bool = False
     ) -> None:
-        """Schedule the message for redelivery after ``delay``, recording its failed ``attempts``."""
+        """Schedule the message for redelivery after ``delay``, by moving it to a wait queue.
+
+        ``attempts`` is the number of failed attempts to record in its headers. ``may_be_poison``
+        also records that the message may have crashed a consumer process.
+        """
         wait = self._topology.work_queue(delivery.queue).wait_for(delay)
         headers: dict[str, str | int] = {ATTEMPTS: attempts}
         if wait.left:

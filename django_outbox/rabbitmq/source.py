@@ -39,7 +39,8 @@ from django_outbox.transports.wire import refuse_too_large, require_json
 
 logger = logging.getLogger("django_outbox.consumers.rabbitmq")
 
-#: RabbitMQ does not tell a consumer that a queue is empty, so this many seconds of silence count as that.
+#: RabbitMQ does not tell a consumer that a queue is empty. The queues are assumed to be empty if no
+#: message arrives for this many seconds.
 _DRAINED_AFTER: Final = 1.0
 #: Seconds to wait for more messages when a batch is not full.
 _LINGER: Final = 0.02
@@ -79,8 +80,9 @@ def read_consumer_options(
     *,
     publisher: str = "",
 ) -> ConsumerOptions:
-    """Return the options for consuming these queues. If ``names`` is empty, all consumers of the
-    queues are used.
+    """Return the ``ConsumerOptions`` for consuming these queues.
+
+    ``names`` lists the consumers to run. If it is empty, all consumers of the queues are run.
 
     :raises ImproperlyConfiguredOutbox: If a setting is invalid or no consumer is declared.
     :raises UnknownConsumer: If no consumer has one of the given names.
@@ -98,7 +100,11 @@ def create_worker(options: ConsumerOptions, on_turn: Callable[[], object] = lamb
 
 
 class RabbitMQSource(Source):
-    """Receives from RabbitMQ queues over one connection. An item's ``handle`` is its ``Delivery``."""
+    """The ``Source`` through which a worker receives messages from RabbitMQ queues.
+
+    It uses one connection for all queues. The ``handle`` of each ``Incoming`` message is its AMQP
+    ``Delivery``.
+    """
 
     logger = logger
     settings_path = WHERE
@@ -128,7 +134,11 @@ class RabbitMQSource(Source):
         self._silent_since = 0.0
 
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
-        """Return the next deliveries. Subscribe first if there is no subscription."""
+        """Return up to ``limit`` received messages, waiting up to ``timeout`` seconds for the
+        first.
+
+        If the source is not subscribed to its queues, it subscribes first.
+        """
         self.keep_alive(idle=False)
         if self._must_resubscribe:
             self._unsubscribe()
@@ -162,7 +172,9 @@ class RabbitMQSource(Source):
         )
 
     def decode(self, item: Incoming) -> Message | None:
-        """Return the delivery's message, or None for a heartbeat of Debezium."""
+        """Parse the received AMQP message into a ``Message``, or return None for a Debezium
+        heartbeat.
+        """
         delivery: Delivery = item.handle
         if delivery.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
             return None
@@ -174,25 +186,36 @@ class RabbitMQSource(Source):
         return require_json(message)
 
     def id_of(self, item: Incoming) -> str:
-        """Return the delivery's ``message_id`` property."""
+        """Return an id for the received message in logs: its AMQP ``message_id``, if it has one."""
         return str(item.handle.properties.message_id or super().id_of(item))
 
     def ack(self, item: Incoming) -> None:
-        """Acknowledge the delivery. Acks are collected for a few milliseconds."""
+        """Acknowledge the message. The ack is sent with others after a few milliseconds."""
         item.handle.ack()
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
-        """Copy the message to a wait queue, and acknowledge the original once the copy is confirmed."""
+        """Schedule the message for redelivery after ``delay``.
+
+        The message is copied to a wait queue, and the original is acknowledged once the copy is
+        confirmed.
+        """
         if item.due_at and item.due_at > datetime.now(UTC):
             delay = still_to_wait(item.headers)  # This is the next step of a long delay.
         self._republisher.retry(item.handle, delay, failures, may_be_poison=item.redelivered)
 
     def dead_letter(self, item: Incoming, reason: str) -> None:
-        """Copy the message to the dead-letter queue, and acknowledge the original once that is confirmed."""
+        """Move the message to the dead-letter queue.
+
+        The original is acknowledged only after RabbitMQ has confirmed the copy.
+        """
         self._republisher.dead_letter(item.handle, reason, item.cause)
 
     def is_lost(self, item: Incoming) -> bool:
-        """Return whether the item's subscription has ended, or is about to be replaced."""
+        """Return whether the message can no longer be acknowledged, so that it must not be handled.
+
+        This is the case if the subscription that received it has ended or is about to be replaced.
+        RabbitMQ then redelivers the message.
+        """
         subscription: Subscription = item.handle.subscription
         is_replaced = self._must_resubscribe or subscription is not self._subscription
         return is_replaced or subscription.is_closed
@@ -202,7 +225,7 @@ class RabbitMQSource(Source):
         return self._subscription is not None and self._subscription.was_receiving
 
     def is_drained(self) -> bool:
-        """Return whether the subscription has been silent for a second."""
+        """Return whether the queues seem to be empty, because no message has arrived for a second."""
         return self.is_connected() and monotonic() - self._silent_since >= _DRAINED_AFTER
 
     def flush(self) -> None:
@@ -215,14 +238,19 @@ class RabbitMQSource(Source):
             self._subscription.flush()
 
     def record_duration(self, seconds: float, messages: int) -> None:
-        """Record the handling time, which determines the prefetch limit."""
+        """Record that handling ``messages`` messages took ``seconds``, to adjust the prefetch
+        limit.
+        """
         self._prefetch.record_duration(seconds, messages)
         self._silent_since = (
             monotonic()
         )  # Nothing is delivered while the prefetch limit is reached.
 
     def keep_alive(self, *, idle: bool) -> None:
-        """Give up the prefetched messages if they would exceed RabbitMQ's ``consumer_timeout``.
+        """Decide whether to subscribe again with a prefetch limit that suits the handlers' speed.
+
+        Subscribing again returns the prefetched messages to RabbitMQ, before they exceed its
+        ``consumer_timeout``.
 
         The decision is final until the next ``fetch()`` subscribes again. Otherwise later
         deliveries would overtake those that the worker has already skipped.
@@ -232,7 +260,11 @@ class RabbitMQSource(Source):
             self._must_resubscribe = True
 
     def skip_queues(self, names: frozenset[str]) -> None:
-        """Unsubscribe, which returns the prefetched messages. ``fetch()`` subscribes to the other queues again."""
+        """Stop receiving from the named queues, because their consumers are paused.
+
+        All prefetched messages are returned to RabbitMQ. The next ``fetch()`` subscribes to the
+        other queues again.
+        """
         self._skipped = names
         self._unsubscribe()
 

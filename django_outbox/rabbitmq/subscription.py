@@ -66,7 +66,9 @@ class AckWindow:
 
     def __init__(self) -> None:
         self._is_done: dict[int, bool] = {}
-        """Whether each delivery is done, keyed by delivery tag in ascending order."""
+        """For each unacknowledged delivery tag, in ascending order, whether its handling has
+        finished.
+        """
         self._done = 0
 
     def __len__(self) -> int:
@@ -124,8 +126,10 @@ class Subscription(Connection):
         permission to inspect are assumed to exist.
         """
         self.obstacle: CloseReason | None = None
-        """The broker's error if an operator must act, because a queue or exchange is missing or the
-        user may not read a queue.
+        """RabbitMQ's error if the subscription failed for a reason that an operator must fix, or
+        None.
+
+        Either a queue or exchange is missing, or the user may not read a queue.
         """
         self._queues = {f"{_NAME} {number}": queue for number, queue in enumerate(queues)}
         """The queue names, keyed by consumer tag."""
