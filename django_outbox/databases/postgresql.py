@@ -363,13 +363,15 @@ class PostgreSQL(Database):
 
         The queries run with special planner settings.
 
-        Most published messages have an attempt, so the planner greatly overestimates how many pending ones do.
-        The settings keep it from scanning the table, from giving up hashed subqueries, and from JIT compilation.
+        Most published messages have an attempt, so the planner misjudges how many pending ones do. It would
+        then read and sort a whole backlog instead of stopping at the limit. The settings make it read each
+        index in order, keep subqueries hashed, and skip JIT compilation.
         """
         with self.rolled_back(), self.connection.cursor() as cursor:
             cursor.execute(
                 "SELECT set_config('jit', 'off', TRUE), set_config('enable_seqscan', 'off', TRUE),"
-                " set_config('work_mem', '256MB', TRUE),"
+                " set_config('enable_bitmapscan', 'off', TRUE), set_config('enable_sort', 'off', TRUE),"
+                " set_config('work_mem', '64MB', TRUE),"
                 " set_config('max_parallel_workers_per_gather', '0', TRUE)"
             )
             return super().scalars(queries)
