@@ -69,7 +69,7 @@ class AmqpProperties:
     delivery_mode: int = PERSISTENT
     correlation_id: str | None = field(default=None, repr=False)
     timestamp: int | None = None
-    """Seconds since 1970."""
+    """The time when the message was created, in seconds since 1970."""
     app_id: str | None = None
 
 
@@ -105,10 +105,10 @@ class ReceivedProperties(Protocol):
 
 
 def bucket_of(aggregate_id: str) -> str:
-    """Return the name of the header that assigns a message to a bucket, for routing to a queue.
+    """Return the name of the ``x-outbox-bucket-N`` header that selects a message's queue partition.
 
-    The bucket is derived from an aggregate id or a Celery order key, so messages with the same
-    value are in the same bucket.
+    N is a hash of the aggregate id, or of a Celery task's order key, from 0 to 63. Messages with
+    the same value therefore reach the same partition.
     """
     return BUCKETS[crc32(aggregate_id.encode(errors="replace")) % len(BUCKETS)]
 

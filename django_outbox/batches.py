@@ -41,18 +41,21 @@ class Limits:
     by_priority: bool = False
     """Whether to claim only Django tasks, starting with the highest priority."""
     due_since: datetime | None = field(default=None, compare=False)
-    """Skip rows that became due before this time, unless that would break an aggregate's order.
+    """A time before which the claim need not search for due rows, which makes it faster.
+
+    The claim still takes older rows if skipping them would break an aggregate's order.
 
     It is used only if the database has ``supports_due_since``. It is excluded from comparisons
     because the claim's query is cached by the other fields.
     """
     known_pauses: tuple[int, ...] | None = field(default=None, compare=False)
-    """The ids of the pauses of topics that the relay has applied. If there is another one, nothing is claimed.
+    """The ids of the topic pauses that the relay already knows and has applied.
 
-    None claims without regard to pauses.
+    If the database has any other pause of topics, the claim takes nothing, so that the relay learns
+    of the new pause first. If this is None, the claim does not check for pauses.
     """
     only: tuple[int, ...] = field(default=(), compare=False)
-    """The ids of the only rows that may be claimed. If it is empty, any row may."""
+    """If this is not empty, the claim takes only rows that have one of these ids."""
 
     @property
     def order(self) -> tuple[str, ...]:
@@ -95,7 +98,10 @@ class Claimed:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The rows of one claim in id order, and the lease token that is needed to settle them."""
+    """The messages that one claim has leased, sorted by row id.
+
+    ``token`` identifies the lease, and is needed to record the messages' outcomes.
+    """
 
     token: UUID
     claimed: tuple[Claimed, ...]
@@ -129,7 +135,9 @@ class Released:
     """The message was not sent. It becomes pending again, and the attempt is not counted."""
 
     stays_suspect: bool = False
-    """Whether the row was being published alone, and has to be published alone the next time too."""
+    """Whether the message is still suspected of crashing a relay, and must again be published
+    alone.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,11 +156,14 @@ class Retry:
     is_charged: bool = True
     """Whether the attempt counts. It is False if the message is unroutable."""
     refund: int = 0
-    """How much to subtract from the column ``attempts``."""
+    """The number of earlier attempts that must not count, and are subtracted from ``attempts``."""
     holds_place: bool = False
-    """Whether ``attempts`` will include an uncounted attempt. See ``Claimed.uncounted``."""
+    """Whether the row keeps one attempt that does not count towards ``MAX_ATTEMPTS``.
+
+    A row with an attempt blocks the later messages of its aggregate, so they cannot overtake it.
+    """
     last_cause: str = field(default="", compare=False)
-    """The value of ``Receipt.cause``, which is stored in the row."""
+    """The ``Cause`` code of the failure, which is stored in the row's ``last_cause`` column."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,11 +172,14 @@ class Dead:
 
     reason: str
     cause: str = ""
-    """The same code as ``Retry.cause``, or ``abandoned`` if no attempt ever reported a result."""
+    """A short code for the failure, used in metrics.
+
+    It is the value of ``Receipt.kind``, or ``abandoned`` if no attempt ever reported a result.
+    """
     refund: int = 0
-    """How much to subtract from the column ``attempts``."""
+    """The number of earlier attempts that must not count, and are subtracted from ``attempts``."""
     last_cause: str = field(default="", compare=False)
-    """The value of ``Receipt.cause``, which is stored in the row."""
+    """The ``Cause`` code of the failure, which is stored in the row's ``last_cause`` column."""
 
 
 Settlement: TypeAlias = Published | Released | Expired | Retry | Dead

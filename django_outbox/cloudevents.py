@@ -41,7 +41,7 @@ STRUCTURED_CONTENT_TYPES: Final = frozenset(
     {"application/cloudevents+json", "application/cloudevents"}
 )
 BATCH_CONTENT_TYPE: Final = "application/cloudevents-batch"
-#: The payload of an event that has no data.
+#: The JSON text that is used as the payload if a received event has no data.
 NO_DATA: Final = "null"
 #: The accepted prefixes of attribute headers. The first one is used for writing. Prefixes are
 #: case-insensitive, because events that passed through HTTP have headers such as ``Ce-Id``.
@@ -104,7 +104,8 @@ def attributes_of(message: Message) -> dict[str, str]:
     return {**shared_attributes(*sharing(message)), **own_attributes(message)}
 
 
-#: Returns the fields of a message that ``shared_attributes`` takes as arguments.
+#: A function that returns a message's source, topic, schema version and aggregate type, which are
+#: the arguments of ``shared_attributes``.
 sharing = attrgetter("source", "topic", "schema_version", "aggregate_type")
 
 
@@ -112,7 +113,10 @@ sharing = attrgetter("source", "topic", "schema_version", "aggregate_type")
 def shared_attributes(
     source: str, topic: str, schema_version: int, aggregate_type: str
 ) -> Mapping[str, str]:
-    """Return the attributes that many messages have in common, and that can be cached."""
+    """Return the CloudEvents attributes that are the same for all messages of a topic and version.
+
+    The result is cached.
+    """
     attributes = {
         "specversion": SPECVERSION,
         "source": source or "/",
@@ -215,9 +219,11 @@ def read_event(
     *,
     attempt: int = 1,
 ) -> Message:
-    """Return the message in a received event, which is in binary or in structured form.
+    """Build a ``Message`` from a received CloudEvent in either binary or structured mode.
 
-    Raises ``MalformedMessage``, which names the part that is wrong. The body is not parsed in binary form.
+    The content type says which mode is used. In binary mode, the body is not parsed.
+
+    :raises MalformedMessage: If a part of the event is invalid. The error names that part.
     """
     text = _body_text(body, content_encoding)
     if content_type != JSON_CONTENT_TYPE:

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
 
-#: The limit for an id: in bytes for an AMQP short string, and in characters for our columns.
+#: The maximum length of a correlation id or causation id. AMQP counts it in bytes, and the database
+#: columns count it in characters.
 LONGEST_ID: Final = 255
 #: Control characters, which CloudEvents forbids in strings, and unpaired surrogates.
 _UNFIT: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
@@ -23,7 +24,10 @@ _UNFIT: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 @dataclass(frozen=True, slots=True)
 class HandlingContext:
-    """The ids of the work in progress. An attribute is an empty string if it is unknown."""
+    """The correlation id, causation id and consumer name of the code that is currently running.
+
+    An attribute is an empty string if it is unknown.
+    """
 
     correlation_id: str = ""
     causation_id: str = ""

@@ -29,9 +29,10 @@ from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.validation import byte_length, headers_of
 
 _POINTER: Final = f"/{CONTENT}"
-#: Every supported database accepts a row of this many bytes.
+#: A payload of up to this many bytes fits into every supported database, so its size is not
+#: checked.
 _ALWAYS_FITS: Final = 512 * 1024
-#: The room that a statement needs beside the payload.
+#: The number of bytes that are reserved for the rest of the INSERT statement, besides the payload.
 _OVERHEAD: Final = 64 * 1024
 _MONGODB_DOCUMENT: Final = 16 * 1024 * 1024
 
@@ -48,13 +49,15 @@ def write_document(
     correlation_id: str = "",
     delay: timedelta = timedelta(0),
 ) -> UUID:
-    """Insert a document in the open transaction, and return its message id.
+    """Write an e-mail or an incoming webhook to the outbox, and return its message id.
 
-    ``content``: the document, as a value that can be stored as JSON.
-    ``ring``: the keyring that encrypts the content, or None to store it in plaintext.
-    ``public``: other fields of the payload, which are always in plaintext.
+    A transaction must be open.
 
-    Raises ``MessageTooLarge``, before anything is written, if the database cannot store a row of this size.
+    :param content: The e-mail or webhook, as a value that can be stored as JSON.
+    :param ring: The keyring that encrypts the content, or None to store it in plaintext.
+    :param public: Other fields of the payload, which are always stored in plaintext.
+
+    :raises MessageTooLarge: If the database cannot store a row of this size. Nothing is written.
     """
     __traceback_hide__ = True
     identity = message_id or uuid7()
@@ -92,7 +95,7 @@ def write_document(
 
 
 def read_document(message: Message) -> Any:
-    """Return the content that ``write_document`` has stored in the message.
+    """Return the e-mail or incoming webhook that is stored in the message, decrypted if necessary.
 
     Raises ``EncryptionError`` if the content is encrypted and cannot be decrypted.
     """

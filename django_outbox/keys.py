@@ -87,11 +87,14 @@ class KeyOutcome(StrEnum):
     """What happened when a message was enqueued with a ``Replace`` or ``Unique`` key."""
 
     NEW = "new"
-    """The message was written. The key was not in use."""
+    """The message was written, because no other message was waiting under this key."""
     REPLACED = "replaced"
     """The message was written, and the waiting message was cancelled."""
     DROPPED = "dropped"
-    """The message was not written. The waiting message is returned instead."""
+    """The message was not written, because another is waiting under the same ``Unique`` key.
+
+    The waiting message is returned instead.
+    """
     TOO_LATE = "too_late"
     """The message was written. The previous message with this key was left alone, because it has
     been attempted or has waited for ``max_wait``."""
@@ -101,7 +104,11 @@ class KeyedResult(NamedTuple, Generic[T]):
     """The result of enqueueing a task with a ``Replace`` or ``Unique`` key."""
 
     result: T
-    """The result object of the task that will run. After a drop, that is the waiting task."""
+    """The result object of the task that will run.
+
+    If a ``Unique`` key dropped the new task, this is the result object of the task that was already
+    waiting.
+    """
     outcome: KeyOutcome
     """Whether the task is new, replaced another task, or was dropped."""
 

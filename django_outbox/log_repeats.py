@@ -30,12 +30,13 @@ _SHORTEST_QUIET: Final = 60.0
 _LONGEST_QUIET: Final = 600.0
 #: Seconds between two checks for summaries that are due.
 _DUE_INTERVAL: Final = 2.0
-#: The maximum number of kinds to track, and how many of them may differ only in their reason.
+#: The maximum number of groups of similar log records that are counted separately, and how many of
+#: these groups may differ only in their reason.
 _MOST_KINDS: Final = 500
 _MOST_REASONS: Final = 10
 
-#: The attributes that define a record's kind, in addition to its event and reason. They contain
-#: names from code and settings, never values from a message.
+#: The attributes by which similar log records are grouped, in addition to their event and reason.
+#: They contain names from code and settings, never values from a message.
 _FIELDS = ("topic", "consumer", "queue", "publisher", "database", "error", "raised_at", "path")
 #: This event is summarised even below the warning level, because it follows every failure.
 _FREQUENT: Final = "delivery_retried"
@@ -50,7 +51,7 @@ _ENDS: Final = {
 _OUTAGES: Final = {*_ENDS, *_ENDS.values()}
 
 SeriesKey: TypeAlias = tuple[str, ...]
-"""The kind of a record: its event, the values of ``_FIELDS``, and its reason."""
+"""The values by which similar log records are grouped: the event, ``_FIELDS`` and the reason."""
 
 
 def _kind_of(record: logging.LogRecord) -> SeriesKey:
@@ -79,7 +80,7 @@ class _Series:
         self._longest_pause = 0.0
         self._total = _messages_of(first)
         self.uncounted = 0
-        """The number of messages that no summary has reported yet."""
+        """The number of messages in suppressed log records that no summary has reported yet."""
         self.repeats = 0
 
     def add(self, record: logging.LogRecord, now: float) -> None:
@@ -104,7 +105,9 @@ class _Series:
         return now - self._last_at >= (quiet if self.repeats else _LONGEST_QUIET)
 
     def count(self, now: float) -> logging.LogRecord:
-        """Return a copy of the latest record with the count since the previous summary."""
+        """Return a summary record that says how many records were suppressed since the last
+        summary.
+        """
         words = f"{self.uncounted:,} more of these in {_in_words(now - self._counted_at)}"
         self._counted_at, self._interval = now, min(2 * self._interval, _LONGEST_INTERVAL)
         return self._summary(words, self._level)
@@ -135,7 +138,10 @@ def _in_words(seconds: float) -> str:
 
 
 class Repeats(logging.Filter):
-    """A thread-safe log filter that passes the first record of each kind and counts the others."""
+    """A thread-safe log filter that suppresses and counts repetitions of a warning or error.
+
+    The first of a series of similar records is logged in full.
+    """
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         super().__init__()
@@ -156,7 +162,11 @@ class Repeats(logging.Filter):
         return logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
 
     def admit(self, record: logging.LogRecord) -> bool:
-        """Return True if the record is the first of its kind. Otherwise count it and return False."""
+        """Return True if the record should be logged, because no similar record was logged
+        recently.
+
+        Otherwise count the record for the next summary, and return False.
+        """
         now, kind = self._clock(), _kind_of(record)
         with self._lock:
             if outage := self._series.get((_ENDS.get(kind[0], ""), *kind[1:])):
@@ -169,7 +179,7 @@ class Repeats(logging.Filter):
             return False
 
     def due(self, *, at_the_end: bool = False) -> list[logging.LogRecord]:
-        """Return the summaries that are due now.
+        """Return the log records that summarise suppressed repetitions and should be written now.
 
         If ``at_the_end`` is true, return a summary for every count that has not been reported yet.
         """

@@ -22,7 +22,7 @@ _STANDARD: Final = frozenset(vars(logging.makeLogRecord({})))
 
 @cache
 def install() -> None:
-    """Add the filter to this package's loggers, including those that are created later.
+    """Make all loggers of this package escape control characters, even loggers created later.
 
     A logger's filter does not see the records of its children, and the handlers belong to the project. The
     record factory is the only hook that runs for a new logger before its first record is handled.

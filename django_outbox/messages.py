@@ -73,7 +73,12 @@ class Message:
         return replace(self) if "payload" in self.__dict__ else self
 
     def identified(self) -> Message:
-        """Return the message with ``id`` and ``event_id`` as consumers see them on every transport."""
+        """Return the message with the ``id`` and ``event_id`` that consumers see on every
+        transport.
+
+        A message from the outbox has no ``event_id`` yet. The copy gets one, and its ``id`` is
+        computed by ``event_identity``, as if it had arrived through a broker.
+        """
         if self.event_id:
             return self
         event_id = str(self.id)
@@ -99,10 +104,12 @@ class Message:
 
     @property
     def unbound_id(self) -> UUID | None:
-        """The event id as a UUID, if it differs from ``id`` because ``id`` also depends on the source.
+        """The id under which older releases recorded this message in the inbox, if it differs from
+        ``id``.
 
-        Otherwise this is None. Older releases stored this UUID in the inbox, so the inbox has to
-        look for it too.
+        They used the event id alone, whereas ``id`` is derived from the source too. The inbox has
+        to look for both ids. The value is None if the two are equal, or if the event id is not a
+        UUID.
         """
         if self.id.version != 5 or not self.event_id:
             return None

@@ -469,11 +469,15 @@ _SEALED = f'"{WRAPPER}"'
 _FIELDS = attrgetter(*(each.name for each in fields(Event)))
 
 _Prepared: TypeAlias = tuple[NewMessage, OutboxMessage]
-"""The row to be written, and the instance that the caller gets for it."""
+"""A validated event: the row to insert, and the ``OutboxMessage`` that the caller receives."""
 
 
 class _Unsealed(NamedTuple):
-    """An event of a batch, in plaintext, that waits for the key of its subject."""
+    """An event of ``enqueue_many`` whose personal fields are not encrypted yet.
+
+    They need the encryption key of the person whom the event is about. These keys are fetched for a
+    whole batch at once.
+    """
 
     event_type: EventType
     text: str
@@ -506,7 +510,10 @@ def _batches(events: Iterable[Event], alias: str) -> Iterator[list[_Prepared]]:
 def _with_subject_keys(
     batch: list[_Prepared], unsealed: Mapping[int, _Unsealed], alias: str
 ) -> list[_Prepared]:
-    """Fetch the keys of all subjects at once, and encrypt the events at these positions."""
+    """Encrypt the events of a batch that need a person's own key, and return the batch.
+
+    ``unsealed`` has these events by their position in the batch. All keys are fetched at once.
+    """
     __traceback_hide__ = True
     if not unsealed:
         return batch
@@ -652,7 +659,10 @@ def _sealed(
     alias: str,
     later: list[_Unsealed] | None,
 ) -> tuple[Any, str, str]:
-    """Return a registered event's payload as it will be stored, its JSON text and its blind index tag."""
+    """Validate the payload of a registered event type, and encrypt its personal fields.
+
+    Return the payload as it will be stored, its JSON text and its blind index tag.
+    """
     __traceback_hide__ = True
     given = payload
     if type(payload) is not dict:
@@ -688,7 +698,11 @@ def _sealed(
 def _subject_key(
     event_type: EventType, tree: Any, text: str, alias: str, later: list[_Unsealed] | None
 ) -> SubjectSecret:
-    """Return the key of the event's subject, or a throwaway key if the event is encrypted later."""
+    """Return the encryption key of the person whom the event is about.
+
+    If ``later`` is a list, add the event to it and return a random placeholder key instead. The
+    caller encrypts the event again once it has fetched the real key.
+    """
     __traceback_hide__ = True
     subject = subject_in(event_type, tree)
     if subject is None:

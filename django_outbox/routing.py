@@ -29,7 +29,8 @@ CELERY_TASKS = "celery-task"
 MAIL = "django-mail"
 #: The first word of the topics of incoming webhooks.
 INCOMING_WEBHOOKS = "incoming-webhook"
-#: The beginnings of the topics whose payload holds a whole document, which may be personal throughout.
+#: The topic prefixes of e-mail and incoming webhooks. Any part of their payload may be personal
+#: data.
 DOCUMENT_PREFIXES = (f"{MAIL}.", f"{INCOMING_WEBHOOKS}.")
 
 
@@ -97,7 +98,12 @@ def subscribes(pattern: str, topic: str) -> bool:
 
 
 def may_subscribe(pattern: str, topics: str) -> bool:
-    """Return False if ``topics``, a topic or a pattern, begins with a word that ``pattern`` must spell out but does not."""
+    """Return False if the topic is for e-mail or incoming webhooks, and ``pattern`` does not ask
+    for them.
+
+    A pattern asks for them by starting with the same first word, so ``#`` alone does not.
+    ``topics`` is a topic or a pattern. For any other topic, return True.
+    """
     return not topics.startswith(DOCUMENT_PREFIXES) or pattern.startswith(
         topics[: topics.index(".") + 1]
     )
@@ -217,9 +223,9 @@ class Route:
     ordering: Ordering = Ordering.STRICT
     on_dead: OnDead = OnDead.PASS
     kind: Kind = Kind.EVENT
-    """The kind of the rows whose topic matches this route."""
+    """The kind of outbox row, such as an event or a Celery task, that this route's topics have."""
     other_publishers: tuple[str, ...] = ()
-    """If the route names several publishers, those after ``publisher``."""
+    """The aliases of the route's further publishers, if it sends messages to more than one."""
 
     @property
     def publishers(self) -> tuple[str, ...]:
@@ -288,7 +294,10 @@ class Routes:
         return self._select([not wanted.isdisjoint(route.publishers) for route in self.routes])
 
     def topics_of_targets(self, targets: Collection[str]) -> TopicSelection:
-        """Return the topics whose ``Route.target`` is one of these."""
+        """Return the topics that are routed to one of these targets.
+
+        A target is a publisher's alias, or a combined name such as ``broker + database``.
+        """
         return self._select([route.target in targets for route in self.routes])
 
     def publishers_of(self, topics: TopicSelection) -> set[str]:

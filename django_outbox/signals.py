@@ -41,7 +41,8 @@ breaker_opened = Signal()
 #: (timedelta).
 breaker_closed = Signal()
 #: Sent when a consumer fails to process a message. Arguments: ``consumer`` (Consumer), ``message``
-#: (Message), ``error`` (the exception, which may contain personal data), ``failed`` (Failed).
+#: (Message), ``error`` (the exception, which may contain personal data), ``failed`` (Failed, which
+#: has the kind of failure and the reason).
 consumer_failed = Signal()
 #: Sent after a message without a matching consumer is acknowledged because the queue's
 #: ``WITHOUT_CONSUMER`` is ``"acknowledge"``. Arguments: ``queue`` (name), ``message`` (Message).

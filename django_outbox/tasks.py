@@ -1,7 +1,8 @@
 """Celery tasks that publish due messages and prune old rows, for use with Celery beat.
 
-It is safe for runs to overlap. Leases keep two relays from claiming the same message, and a second
-prune task exits immediately. See docs/howto/celery.md for a schedule.
+It is safe to start a task while the previous one is still running. Leases keep two relays from
+claiming the same message, and a second prune task exits immediately. See docs/howto/celery.md for a
+schedule.
 
 Other task queues, such as procrastinate, Huey and Dramatiq, import the ``tasks`` module of every
 installed app. This module therefore has to load without Celery, in which case it defines plain

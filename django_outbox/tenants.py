@@ -25,7 +25,8 @@ __all__ = ["TENANT_HEADER", "DjangoTenants", "Tenants", "UnknownTenant", "curren
 TENANT_HEADER: Final = "outbox-tenant"
 
 _UNCHANGED: Final = nullcontext()
-#: A longer name is shortened in identifiers, so that it leaves room in a column of 100 characters.
+#: The maximum length of a tenant's name when it is appended to a consumer name or an aggregate
+#: type, whose columns hold 100 characters. A longer name is shortened.
 _LONGEST_SUFFIX: Final = 40
 
 
@@ -44,9 +45,11 @@ def tenant_of(message: Message) -> str | None:
 
 
 def in_tenant_of(message: Message) -> AbstractContextManager[object]:
-    """Return a context manager that activates the message's tenant, or raises ``UnknownTenant``.
+    """Return a context manager that activates the tenant named in the message's header.
 
-    A message that names no tenant is handled in the caller's tenant.
+    If the message names no tenant, the caller's tenant stays active.
+
+    :raises UnknownTenant: If the tenant does not exist.
     """
     hook = configured()
     if hook is None:

@@ -28,7 +28,10 @@ def shown(moment: datetime) -> str:
 
 
 def with_zone(moment: datetime) -> str:
-    """Format a datetime with its time zone, in any language as "2026-12-01 08:30:00 CET"."""
+    """Format a datetime with its time zone, such as "2026-12-01 08:30:00 CET".
+
+    The format does not depend on the active language.
+    """
     return f"{local(moment):%Y-%m-%d %H:%M:%S %Z}".rstrip()
 
 

@@ -366,7 +366,8 @@ def _too_long(text: str) -> str | None:
 #: for the wrapper of an encrypted field.
 MAX_DEPTH = 30
 
-#: Payloads up to this size are always serialised, so that the error can give their exact size.
+#: A payload of up to this many bytes is serialised even if it seems to be too large, so that the
+#: error can give its exact size.
 _ALWAYS_MEASURED = 4096
 
 _CONTAINERS = (dict, list, tuple)
@@ -399,7 +400,11 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
 
 
 def check_marks(event_type: EventType, kind: type[Any], tree: Any) -> None:
-    """Refuse an instance whose class marks more fields as personal than the event type does."""
+    """Raise ``InvalidPayload`` if the payload's class marks a field as personal but the event type
+    does not.
+
+    That field would otherwise be stored in plaintext.
+    """
     __traceback_hide__ = True
     if member := unprotected_member(kind, tree, event_type.sensitive_fields.protect):
         raise InvalidPayload(
@@ -428,8 +433,9 @@ def check_payload(
     problems += map(str, event_type.clear.violations(tree))
     if problems:
         raise InvalidPayload(topic, "payload", "; ".join(problems) + ".")
-    # If the payload contains the aggregate id or the sequence, the caller must pass them too. Without
-    # an aggregate the event is unordered, and without a sequence consumers cannot tell if it is stale.
+    # If the payload contains the aggregate id or the sequence, the caller must pass them too.
+    # Without an aggregate the event is unordered, and without a sequence consumers cannot tell
+    # whether it is outdated.
     if pointer := event_type.aggregate_id:
         named = member_at(tree, pointer)
         if ("" if named is None else str(named)) != aggregate_id:
@@ -476,7 +482,11 @@ def _sealed_elsewhere(kid: str | None, owner: str) -> str:
 
 
 def _keeps_its_shape(topic: str, payload: Any, limit: int | None) -> bool:
-    """Return whether JSON preserves every dict key, and every database accepts the payload's depth."""
+    """Return whether the payload survives being stored as JSON, as far as its structure is
+    concerned.
+
+    All dict keys must be strings, and the nesting must not be too deep for any supported database.
+    """
     __traceback_hide__ = True
     estimate = SizeEstimate()
     return _is_shallow(topic, estimate, payload, limit, MAX_DEPTH) and estimate.keeps_its_shape

@@ -1,7 +1,7 @@
 """Cancel waiting messages, and apply the ``Replace`` and ``Unique`` keys of ``enqueue``.
 
 A message is *waiting* if it was never attempted. It is either pending in the outbox, or the
-database transport has fanned it out and none of its deliveries has started.
+database transport has created deliveries for it and none of them has started.
 
 All decisions are made under row locks that last until the caller's transaction ends. Relays and
 workers cannot start a locked message. Locks are always taken in the same order: first the
@@ -219,7 +219,8 @@ def _decide(
     if stored.message_id is None:
         return KeyOutcome.NEW, None
     if _is_overdue(database, stored, key):
-        # It is not even locked, so that a stream of transactions cannot keep relays away from it.
+        # The overdue message is not locked, because a series of transactions that lock it could
+        # keep relays from ever claiming it.
         return KeyOutcome.TOO_LATE, None
     state, waiting = _lock_if_waiting(database, stored.message_id)
     if state is _State.WAITING:
@@ -363,7 +364,9 @@ def _is_only_a_reason(message: OutboxMessage) -> bool:
 
 
 def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, lock: bool) -> bool:
-    """Return whether the message's only attempt was a fan-out, and no delivery has started."""
+    """Return whether a published message was only turned into deliveries, none of which has
+    started.
+    """
     if message.attempts != 1 or message.last_error or message.published_at is None:
         return False
     rows = Delivery.objects.using(database.alias).filter(message_id=message.message_id)

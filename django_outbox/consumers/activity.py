@@ -16,9 +16,10 @@ from typing import Any, Final
 from django_outbox.causes import Cause
 from django_outbox.text import shortened
 
-#: Rates are measured over this many seconds.
+#: The number of seconds that the recent counts of handled and failed messages cover.
 WINDOW: Final = 60.0
-#: If this many seconds pass between two handlers, the worker was waiting for messages.
+#: If more than this many seconds pass between two handler calls, the worker is assumed to have been
+#: idle.
 _IDLE_GAP: Final = 0.25
 #: The maximum number of characters of an error that a heartbeat stores.
 _ERROR_LENGTH: Final = 200
@@ -26,38 +27,43 @@ _ERROR_LENGTH: Final = 200
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """What one worker reports about one consumer on one queue. It is stored as JSON. Times are seconds."""
+    """The statistics that one worker reports for one consumer on one queue.
+
+    They are stored as JSON in ``ConsumerProcess.reports``. All durations are in seconds.
+    """
 
     transport: str = ""
     queue: str = ""
     """The broker's queue. It is empty if the consumer's messages are stored in the database."""
     consumer: str = ""
-    """It is empty for messages that reached no consumer."""
+    """The consumer's name. It is empty in the report on messages that no consumer handles."""
     handled: int = 0
     failed: int = 0
     recently_handled: int = 0
     recently_failed: int = 0
     window: float = WINDOW
-    """The period that the two recent counts cover."""
+    """The number of seconds that ``recently_handled`` and ``recently_failed`` cover."""
     streak: int = 0
     """The number of attempts that have failed since the last success."""
     failing_for: float = 0.0
-    """How long ago the first of these attempts failed."""
+    """The seconds since the current series of failed attempts began."""
     cause: str = ""
     """The ``Cause`` of the last failure."""
     error: str = ""
     running_for: float = 0.0
-    """How long the current call of the handler has been running."""
+    """The seconds for which the current call of the handler has been running, or 0."""
     last_result_ago: float | None = None
-    """How long ago the last attempt ended, or None if none has."""
+    """The seconds since the last attempt ended, or None if no attempt has ended yet."""
     busy_for: float = 0.0
-    """How long the worker has had messages to handle without a break."""
+    """The seconds for which the worker has been handling messages without becoming idle."""
     wait: float | None = None
-    """How long recent messages waited before their first attempt, if that is known."""
+    """The seconds that recent messages waited before their first attempt, or None if unknown."""
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Report:
-        """Return a stored report, ignoring the keys that a newer version has added."""
+        """Build a ``Report`` from its stored JSON, ignoring any keys that a newer release has
+        added.
+        """
         return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
 
 
@@ -73,20 +79,27 @@ class _Counters:
     shortest_wait: float = inf
     last_wait: float | None = None
     history: deque[tuple[float, int, int]] = field(default_factory=deque)
-    """The time and the two counts at each heartbeat within the window."""
+    """The (time, handled, failed) totals at each recent heartbeat, from which rates are computed.
+    """
 
 
 class Activity:
-    """The state and the counters of one worker."""
+    """One worker's connection state and message counts, which its process's heartbeat reports."""
 
     def __init__(self, transport: str, subscriptions: Iterable[tuple[str, str]] = ()) -> None:
-        """Take the name of the transport, and the pairs of queue and consumer that the worker serves."""
+        """Start counting for a worker on the named transport.
+
+        ``subscriptions`` lists the (queue, consumer) pairs that the worker serves.
+        """
         self.transport = transport
         self.is_connected = False
         self.problem = ""
         """Why the worker is not connected, or which exception ended it."""
         self.has_changed = threading.Event()
-        """Set to ask for a heartbeat now. The heartbeat replaces it with its own event."""
+        """An event that is set when the connection state changes, to trigger a heartbeat at once.
+
+        The heartbeat thread replaces it with the event that it waits for.
+        """
         self._lock = threading.Lock()
         self._counters: dict[tuple[str, str], _Counters] = {}
         self._running: tuple[tuple[str, str], float] | None = None
@@ -126,7 +139,10 @@ class Activity:
         self._running = None
 
     def count(self, queue: str, consumer: str, cause: str | None = None, error: str = "") -> None:
-        """Count a handled message, or a failed attempt if there is a ``cause``."""
+        """Count one handled message or, if ``cause`` is given, one failed attempt.
+
+        A postponed message is not counted.
+        """
         if cause == Cause.HANDLER_POSTPONED:
             return
         with self._lock:

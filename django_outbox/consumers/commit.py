@@ -18,14 +18,17 @@ from django_outbox.messages import Message
 
 logger = logging.getLogger("django_outbox.consumers")
 
-#: Takes the messages of a transaction and its database alias. If it raises, the transaction is rolled back.
+#: A function that is called just before a handler's transaction commits, with the messages and the
+#: database alias. If it raises, the transaction is rolled back.
 Hook: TypeAlias = Callable[[Sequence[Message], str], object]
 _hook: ContextVar[tuple[str, Hook] | None] = ContextVar("django_outbox_commit_hook", default=None)
 
 
 @contextmanager
 def before_commit(consumer: str, hook: Hook) -> Iterator[None]:
-    """Call the hook at the end of each effect transaction that this consumer opens in the block."""
+    """Within the block, call ``hook`` just before each transaction of this consumer's handler
+    commits.
+    """
     token = _hook.set((consumer, hook))
     try:
         yield
@@ -37,7 +40,10 @@ def before_commit(consumer: str, hook: Hook) -> Iterator[None]:
 def effect_transaction(
     database: Database, consumer: str, messages: Sequence[Message]
 ) -> Iterator[None]:
-    """Open ``atomic()``, and log an error of an ``on_commit`` callback instead of raising it.
+    """Open the transaction in which a consumer's handler runs.
+
+    This works like ``atomic()``, except that an error in an ``on_commit`` callback is logged
+    instead of raised.
 
     When the callbacks run, the messages are already recorded as processed, so a retry would skip
     them as duplicates. If the caller has a transaction open, the callbacks run when that

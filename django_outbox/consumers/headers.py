@@ -8,20 +8,24 @@ from typing import Any, Final
 
 from django_outbox.amqp import OWN_PREFIX
 
-#: The number of failed attempts so far. It is set on messages that wait for a retry.
+#: The header with the number of failed attempts so far. It is set on messages that wait for a
+#: retry.
 ATTEMPTS: Final = f"{OWN_PREFIX}attempts"
-#: Marks a message that may have crashed a worker. Its later attempts are recorded in the database.
+#: The header that marks a message that may have crashed a worker. Its later attempts are recorded
+#: in the database.
 POISON: Final = f"{OWN_PREFIX}suspect"
-#: The remaining delay in milliseconds, if a message must wait longer than any wait queue allows.
+#: The header with the remaining retry delay in milliseconds, if the delay is longer than any wait
+#: queue allows.
 STILL_TO_WAIT: Final = f"{OWN_PREFIX}still-to-wait"
-#: The routing key and the exchange with which the message was originally published.
+#: The headers with the routing key and the exchange with which the message was originally
+#: published.
 ROUTING_KEY: Final = f"{OWN_PREFIX}routing-key"
 EXCHANGE: Final = f"{OWN_PREFIX}exchange"
-#: Why, from which queue and when the message was dead-lettered.
+#: The headers that say why, from which queue and when the message was dead-lettered.
 REASON: Final = f"{OWN_PREFIX}reason"
 QUEUE: Final = f"{OWN_PREFIX}queue"
 DEAD_AT: Final = f"{OWN_PREFIX}dead-at"
-#: The code for the reason, which is a ``Cause``.
+#: The header with the ``Cause`` code of the failure that made the message a dead letter.
 CAUSE: Final = f"{OWN_PREFIX}cause"
 
 _NO_WAIT: Final = timedelta(0)

@@ -45,7 +45,11 @@ _heartbeats: dict[tuple[int, str, str | None], _Heartbeat] = {}
 
 @contextmanager
 def heartbeat(activity: Activity) -> Iterator[None]:
-    """Report a worker's activity while the block runs. After the last worker, mark the process as stopped."""
+    """Include a worker's statistics in this process's heartbeats while the block runs.
+
+    The first worker starts the heartbeat thread. When the last worker leaves its block, the
+    process's ``ConsumerProcess`` row is marked as stopped.
+    """
     key = os.getpid(), outbox_alias(), current_tenant()
     with _lock:
         if key in _heartbeats:
@@ -66,7 +70,7 @@ def heartbeat(activity: Activity) -> Iterator[None]:
 
 
 class _Heartbeat:
-    """The thread that writes one process's row."""
+    """A background thread that regularly writes this process's ``ConsumerProcess`` row."""
 
     def __init__(self, alias: str, tenant: str | None, first: Activity) -> None:
         self._alias, self._tenant = alias, tenant
@@ -74,7 +78,7 @@ class _Heartbeat:
         self._name = socket.gethostname()[: 100 - len(suffix)] + suffix
         self._activities: tuple[Activity, ...] = ()
         self._ended = Counter[str]()
-        """The totals of the workers that have ended while others continued."""
+        """The handled and failed counts of this process's workers that have already ended."""
         self._has_begun = False
         self._wake, self._stopping = threading.Event(), threading.Event()
         self.add(first)

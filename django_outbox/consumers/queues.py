@@ -84,7 +84,10 @@ class ConsumedQueue:
         return tuple(each for each in consumers if each.name in self.consumers)
 
     def receivers(self, consumers: Iterable[Consumer]) -> tuple[Consumer, ...]:
-        """Return the readers of this queue, except those that handle none of the topics that it is bound to."""
+        """Return the consumers, out of those given, that can receive messages from this queue.
+
+        Such a consumer reads the queue, and handles at least one topic that is routed to the queue.
+        """
         return tuple(
             each
             for each in self.readers(consumers)
@@ -147,7 +150,7 @@ def binding_matches(key: str, topic: str) -> bool:
 
 
 class QueueOptions(TypedDict):
-    """The fields of ``ConsumedQueue``."""
+    """The parsed settings of a queue, as keyword arguments for ``ConsumedQueue``."""
 
     name: str
     patterns: tuple[str, ...]

@@ -90,12 +90,18 @@ class Consumer:
     because the consumer's database is down, the worker waits and calls it again.
     """
     keeps_inbox: bool = False
-    """Whether the handler skips duplicates and writes the inbox row itself, as that of Django tasks does.
+    """Whether the handler detects duplicates and writes the inbox row itself.
+
+    The built-in consumer that runs Django tasks does so.
 
     The handler can then return a ``Processed``, for example to report a duplicate.
     """
     event_classes: tuple[type[Any], ...] = ()
-    """If there are any, the handler gets each message as a ``TypedMessage`` of one of these classes."""
+    """The event classes that the consumer subscribes to, or nothing if it subscribes to topics.
+
+    The handler then receives a ``TypedMessage``, whose ``event`` is an instance of one of these
+    classes.
+    """
 
     def __post_init__(self) -> None:
         if self.retry != ():

@@ -14,7 +14,10 @@ MAX_DELAYS: Final = 1_000
 
 
 def read_schedule(schedule: object, option: str) -> tuple[timedelta, ...]:
-    """Return the schedule's delays, or raise ``ValueError`` with a text that names the option."""
+    """Validate a list of retry delays, and return them as ``timedelta`` objects.
+
+    :raises ValueError: If the list is invalid. The error names ``option``.
+    """
     if isinstance(schedule, str | bytes | bytearray) or not isinstance(schedule, Sequence):
         raise ValueError(
             f"{option} must be a list of delays, such as [10, 60, timedelta(hours=1)], but its type"

@@ -47,8 +47,8 @@ from django_outbox.rabbitmq.options import (
     read_connection_options,
 )
 
-#: The header that contains the aggregate id. Its hash chooses the partition of a message that has
-#: no bucket header.
+#: The header that contains the aggregate id. RabbitMQ hashes it to choose the partition if a
+#: message has no ``x-outbox-bucket-N`` header.
 PARTITION_HEADER: Final = "ce-partitionkey"
 CONSISTENT_HASH: Final = "x-consistent-hash"
 DEFAULT_EXCHANGE: Final = "domain.events"
@@ -69,7 +69,7 @@ NO_LIMIT: Final = 2**31 - 1
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """A durable exchange."""
+    """The description of a durable RabbitMQ exchange that ``outbox_topology`` creates."""
 
     name: str
     kind: str
@@ -81,7 +81,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """A durable queue."""
+    """The description of a durable RabbitMQ queue that ``outbox_topology`` creates."""
 
     name: str
     arguments: Mapping[str, Any] = field(default_factory=dict)
@@ -141,12 +141,21 @@ class WorkQueue(ConsumedQueue):
 
     @property
     def waits_unacknowledged(self) -> bool:
-        """Whether a message that waits for a retry counts against ``consumer_timeout``."""
+        """Whether a message stays unacknowledged while it waits for a retry.
+
+        That is the case in a partitioned queue. The wait then counts against RabbitMQ's
+        ``consumer_timeout``.
+        """
         return self.is_ordered
 
     @property
     def has_buckets(self) -> bool:
-        """Whether an aggregate's partition stays the same when RabbitMQ restarts."""
+        """Whether partitions are chosen by the ``x-outbox-bucket-N`` header instead of a hash
+        exchange.
+
+        This is true for 1 to 64 partitions. An aggregate then keeps its partition when RabbitMQ
+        restarts.
+        """
         return 0 < self.partitions <= len(BUCKETS)
 
     @property
@@ -184,7 +193,7 @@ class Topology:
         return self.queue_of(name) or WorkQueue(name)
 
     def items(self) -> Iterator[Item]:
-        """Yield all exchanges, queues and bindings, each after the items it depends on."""
+        """Yield all exchanges, queues and bindings, in an order in which they can be created."""
         yield from self.exchanges()
         for queue in self.queues:
             yield from self.items_of(queue, has_buckets=queue.has_buckets)
@@ -567,8 +576,10 @@ class AskingConnection(Connection):
         super().__init__(options, name)
 
     def ask(self, question: Callable[[Any, Callable[[Any], None]], object]) -> Any:
-        """Call ``question(channel, done)``, and return the broker's answer. If the broker refuses
-        the request, return a ``CloseReason``.
+        """Send one request to RabbitMQ on a new channel, and wait for the answer.
+
+        ``question(channel, done)`` must send the request, with ``done`` as its callback. Return the
+        broker's answer, or a ``CloseReason`` if the broker refuses the request.
 
         :raises BrokerUnavailable: If the connection fails.
         """

@@ -1,4 +1,6 @@
-"""The receiving side of a transport: the ``Source`` contract and the ``Worker`` that runs it.
+"""Interfaces for receiving messages from a broker or another transport.
+
+A ``Source`` fetches and acknowledges messages, and a ``Worker`` runs the consumers on them.
 
 Import this package only after Django has loaded its apps.
 """

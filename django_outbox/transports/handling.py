@@ -1,4 +1,8 @@
-"""Decode a source's items, run their consumers, and decide how each item is settled."""
+"""Decode fetched messages, run their consumers, and decide what happens to each message.
+
+The decision, called a disposition, is to acknowledge, retry, postpone or dead-letter the message.
+The worker carries it out.
+"""
 
 from __future__ import annotations
 
@@ -56,18 +60,19 @@ from django_outbox.transports.base import (
 
 logger = logging.getLogger("django_outbox.consumers")
 
-#: Acknowledges an item for which no handler ran.
+#: The decision to acknowledge a message for which no handler ran.
 SKIP: Final = Ack(Processed.DUPLICATE)
 _NO_HOOK: Final = nullcontext()
-#: How long an item is postponed if its source rolled its transaction back.
+#: How long a message is postponed if ``ack_in_transaction()`` made its handler's transaction roll
+#: back.
 _AFTER_VETO: Final = timedelta(seconds=1)
-#: How many topics without a consumer one worker warns of.
+#: The maximum number of unhandled topics about which one worker logs a warning.
 MAX_WARNED_TOPICS = 1_000
 
 
 @dataclass(slots=True)  # A frozen class is three times slower to create.
 class Received:
-    """An item with its message and the consumers that handle it."""
+    """A fetched message that has been decoded, together with the consumers that handle it."""
 
     item: Incoming
     message: Message = field(repr=False)
@@ -75,17 +80,24 @@ class Received:
 
     @property
     def is_ordered(self) -> bool:
-        """Return whether a failure blocks the later items with the same ordering key."""
+        """Return whether a failure of this message blocks later messages with the same ordering
+        key.
+        """
         return self.item.ordering_key is not None and not self.item.retries_may_reorder
 
     @property
     def retries_in_place(self) -> bool:
-        """Return whether the item waits in the worker's memory after a failure."""
+        """Return whether the worker keeps this message in memory for its retry if it fails.
+
+        Otherwise the message is given back to the source with ``Source.retry()``.
+        """
         return self.is_ordered and not self.item.retries_durably
 
     @property
     def is_for_batches(self) -> bool:
-        """Return whether the item may be handled together with others."""
+        """Return whether this message may be passed to a batch consumer together with other
+        messages.
+        """
         item = self.item
         if not _takes_lists(self.consumers) or item.redelivered or item.crashed:
             return False
@@ -94,22 +106,25 @@ class Received:
 
     @property
     def max_attempts(self) -> int:
-        """Return the highest ``max_attempts`` of the consumers."""
+        """Return the highest ``max_attempts`` among the consumers that handle this message."""
         return max(retry_policy(consumer).max_attempts for consumer in self.consumers)
 
     @property
     def identity(self) -> tuple[str, UUID]:
-        """Return a key that is the same when the message is redelivered."""
+        """Return a value by which the worker can recognise this message if it is redelivered."""
         return f"{self.item.queue} {self.item.consumer} {tenant_of(self.message)}", self.message.id
 
     def at_attempt(self, attempt: int) -> Received:
-        """Return a copy with another attempt number."""
+        """Return a copy of this object whose message has the given attempt number."""
         return replace(self, message=replace(self.message, attempt=attempt))
 
 
 @dataclass(slots=True)
 class Undecoded:
-    """An item without a message, which is skipped or dead-lettered."""
+    """A fetched message that is malformed or is not an event, so that no consumer receives it.
+
+    ``disposition`` says whether to dead-letter it or only acknowledge it.
+    """
 
     item: Incoming
     disposition: Ack | GiveUp
@@ -119,7 +134,11 @@ Fetched: TypeAlias = Received | Undecoded
 
 
 class Handlers:
-    """Runs a worker's consumers. It never settles an item: it returns dispositions."""
+    """Runs a worker's consumers, and returns a decision for each message.
+
+    The decision is to acknowledge, retry, postpone or dead-letter the message. The worker carries
+    it out.
+    """
 
     def __init__(
         self,
@@ -127,7 +146,11 @@ class Handlers:
         consumers: tuple[Consumer, ...],
         wait_for_database: Callable[[str], bool],
     ) -> None:
-        """Take a function that waits until a database is back, and returns False if the worker must stop."""
+        """Prepare to run the consumers on messages from ``source``.
+
+        ``wait_for_database(alias)`` must block until that database is reachable again, and return
+        False if the worker is stopped first.
+        """
         self._source, self._consumers = source, consumers
         self._named = {each.name: (each,) for each in consumers}
         self._wait_for_database = wait_for_database
@@ -143,7 +166,11 @@ class Handlers:
         """The counts that the process's heartbeat reports."""
 
     def _subscriptions(self) -> Iterator[tuple[str, str]]:
-        """Yield each queue with each consumer that reads it. Without queues, the queue's name is empty."""
+        """Yield the (queue, consumer) pairs of names that this worker reports in its heartbeats.
+
+        Each queue also gets a pair with an empty consumer, for unhandled messages. If the source
+        has no queues, the queue's name is empty.
+        """
         for queue in self._source.queues.values():
             yield queue.name, ""
             for each in queue.readers(self._consumers):
@@ -154,7 +181,10 @@ class Handlers:
             yield from (("", each.name) for each in self._consumers)
 
     def count(self, item: Incoming, consumer: str, disposition: Disposition) -> None:
-        """Count the outcome for the heartbeat. ``consumer`` is empty if the item reached none."""
+        """Add a message's outcome to the statistics that the heartbeat reports.
+
+        ``consumer`` is empty if no consumer received the message.
+        """
         queue = self._queue_names.get(item.queue, "")
         if isinstance(disposition, Ack):
             self.activity.count(queue, consumer)
@@ -162,7 +192,10 @@ class Handlers:
             self.activity.count(queue, consumer, disposition.cause, disposition.reason)
 
     def read(self, item: Incoming) -> Fetched:
-        """Decode the item and find its consumers."""
+        """Decode a fetched message, and find the consumers that handle it.
+
+        Return an ``Undecoded`` if the message is malformed or the source says to skip it.
+        """
         try:
             message = self._source.decode(item)
         except MalformedMessage as error:
@@ -179,7 +212,11 @@ class Handlers:
         return Received(item, message, queue.readers(matching) if queue else matching)
 
     def run_alone(self, received: Received) -> list[tuple[Received, Disposition]]:
-        """Handle one item. If it has killed a worker before, count that as a failed attempt instead."""
+        """Run the consumers on one message, and return it with the decision about it.
+
+        If the previous attempt crashed its worker, that crash may be counted as a failed attempt
+        instead of calling the handlers again.
+        """
         item = received.item
         if item.crashed and item.failures >= received.max_attempts:
             return [_without_running(received, item.failures, PROCESS_ENDED)]
@@ -194,10 +231,12 @@ class Handlers:
             return self.run([received])
 
     def run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
-        """Handle the items, and return those that have a disposition, in order.
+        """Run the consumers on the messages, and return a (message, decision) pair for each, in
+        order.
 
-        If order matters, the items after the first failure have none. No item has one if the worker was
-        stopped, or items were lost, while a database was down.
+        If order matters, the messages after the first failure are left out. If a consumer's
+        database is down, wait for it and try again. The result is empty if the worker is stopped
+        during that wait, or if the source has taken a message back.
         """
         if self._leased:
             self._leased.start([each.item for each in batch])
@@ -219,7 +258,7 @@ class Handlers:
                 self._timed.record_duration(monotonic() - began, len(batch))
             if not down or not self._source.waits_for_database(down):
                 return [(batch[n], combined(dispositions[n])) for n in range(decided)]
-            # Nothing is settled, because no other message would succeed either.
+            # No message is acknowledged or retried, because no other message would succeed either.
             is_back = self._wait_for_database(down)
             if not is_back or any(self._source.is_lost(each.item) for each in batch):
                 break
@@ -228,7 +267,10 @@ class Handlers:
     def _deliver(
         self, consumer: Consumer, batch: Sequence[Received], in_order: bool
     ) -> list[Disposition]:
-        """Return a disposition for each item, or with ``in_order`` up to the first that is retried."""
+        """Run one consumer on the messages, and return the decision about each message.
+
+        With ``in_order``, stop after the first message that must be redelivered.
+        """
         dispositions: list[Disposition] = []
         for part in [batch] if consumer.batch else [[each] for each in batch]:
             began, first, known = monotonic(), part[0], len(dispositions)
@@ -273,9 +315,10 @@ class Handlers:
         return before_commit(consumer.name, ack)
 
     def announce(self, received: Received, disposition: GiveUp) -> bool:
-        """Call the consumers' ``on_dead_letter``, and wait for their database if it is down.
+        """Call each consumer's ``on_dead_letter`` hook before the message is dead-lettered.
 
-        Return False if the worker was stopped first. The item must then stay unsettled.
+        If a consumer's database is down, wait for it. Return False if the worker is stopped during
+        that wait. The message must then not be dead-lettered yet.
         """
         for consumer in received.consumers:
             if hook := consumer.on_dead_letter:
@@ -285,7 +328,10 @@ class Handlers:
         return True
 
     def _call_through_outages(self, call: Callable[[], object], alias: str) -> bool:
-        """Repeat the call while its database is down. Return False if the worker is stopped first."""
+        """Call the function, and call it again after waiting if the database ``alias`` is down.
+
+        Return False if the worker is stopped during the wait.
+        """
         errors = 0
         # One error can come from a broken connection. If it recurs on a new one, waiting will not help.
         while errors < 2:
@@ -310,7 +356,9 @@ class Handlers:
             )
 
     def unhandled(self, received: Received) -> Disposition:
-        """Decide about a message that no consumer of this worker handles."""
+        """Return whether to skip, retry or dead-letter a message that no consumer of this worker
+        handles.
+        """
         item, message = received.item, received.message
         queue = self._source.queues.get(item.queue)
         # The queue's other consumers may run in another process.

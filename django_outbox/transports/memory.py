@@ -1,4 +1,4 @@
-"""A transport in memory, for tests."""
+"""An in-memory message queue that a ``Worker`` can read, for use in tests."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from django_outbox.transports.wire import encode
 
 
 class InMemorySource(Source):
-    """A queue in this process. Any thread may send to it, and one worker at a time receives from it.
+    """An in-memory message queue for tests.
 
-    Like a broker, it delivers unsettled messages again after ``close()``.
+    Any thread may send messages to it, and one worker at a time receives them.
+
+    Like a broker, it redelivers unacknowledged messages after ``close()``.
     """
 
     fetch_size = 100
@@ -32,7 +34,9 @@ class InMemorySource(Source):
         self._changed = threading.Condition()
         self._numbers = count()
         self._stored: dict[int, tuple[float, Incoming]] = {}
-        """The unsettled messages in order, each with the time at which it is due."""
+        """The messages that are still in the queue, in order, each with the time at which it is
+        due.
+        """
         self._fetched: dict[int, Incoming] = {}
         self._paused: set[Hashable] = set()
 
@@ -62,7 +66,9 @@ class InMemorySource(Source):
             self._changed.notify_all()
 
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
-        """Return the oldest messages that are due."""
+        """Return up to ``limit`` due messages, oldest first, waiting up to ``timeout`` seconds for
+        one.
+        """
         until = monotonic() + timeout
         with self._changed:
             while True:
@@ -82,7 +88,7 @@ class InMemorySource(Source):
                 self._changed.wait(min([until, *later]) - now)
 
     def ack(self, item: Incoming) -> None:
-        """Remove the message."""
+        """Remove the processed message from the queue."""
         self._remove(item)
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
@@ -105,19 +111,25 @@ class InMemorySource(Source):
             return True
 
     def is_lost(self, item: Incoming) -> bool:
-        """Return whether the source was closed after the item was fetched."""
+        """Return whether the message can no longer be acknowledged.
+
+        That is the case if it was already acknowledged, retried or dead-lettered, or if the source
+        was closed after it was fetched.
+        """
         return self._fetched.get(item.handle) is not item
 
     def pause(self, key: Hashable) -> None:
-        """Stop fetching this key."""
+        """Stop fetching messages with this ordering key."""
         self._paused.add(key)
 
     def resume(self, key: Hashable) -> None:
-        """Fetch this key again."""
+        """Start fetching messages with this ordering key again."""
         self._paused.discard(key)
 
     def close(self) -> None:
-        """Mark the unsettled messages for redelivery. The source can be used again."""
+        """Return the unacknowledged messages to the queue for redelivery. The source can be used
+        again.
+        """
         with self._changed:
             for number in self._fetched:
                 self._stored[number][1].redelivered = True

@@ -1,4 +1,4 @@
-"""Apply the pauses of consumers and queues to the source of one worker."""
+"""Make a worker stop receiving messages for the consumers and queues that an operator has paused."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from django_outbox.transports.base import SkipsQueues, Source
 
 
 class SourcePauses:
-    """Tells a source which queues to skip, and the worker when it has nothing left to read."""
+    """Applies an operator's pauses to one worker.
+
+    It tells the worker's source which queues to skip, and tells the worker when it must stop
+    fetching altogether.
+    """
 
     def __init__(self, source: Source, consumers: Sequence[Consumer]) -> None:
         self._source, self._consumers = source, consumers
@@ -20,7 +24,7 @@ class SourcePauses:
         self._stops_worker = False
 
     def forget(self) -> None:
-        """Make the next call of ``stop_worker()`` read the pauses again."""
+        """Discard the cached pauses, so that ``stop_worker()`` reads them from the database again."""
         self._watch.forget()
 
     def stop_worker(self) -> bool:

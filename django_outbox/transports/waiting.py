@@ -1,4 +1,8 @@
-"""The items that wait in a worker's memory: blocked ordering keys, and items that could not be settled."""
+"""Track the messages that a worker has to keep in memory.
+
+These are failed messages that wait for a retry, the later messages with the same ordering key, and
+messages that the source could not acknowledge, retry or dead-letter because it was down.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ from django_outbox.policies import retry_delay
 from django_outbox.transports.base import Incoming, Pausable, Source, SourceUnavailable
 from django_outbox.transports.handling import Fetched, Received
 
-#: How many interrupted retry delays are remembered.
+#: The maximum number of messages whose remaining retry delay is remembered after the source took
+#: them back.
 _MAX_REMEMBERED: Final = 10_000
 
 Action: TypeAlias = Callable[[], object]
@@ -24,29 +29,45 @@ Action: TypeAlias = Callable[[], object]
 
 @dataclass(slots=True)
 class Blocked:
-    """An ordering key whose first item is waiting."""
+    """A message that waits in the worker's memory, and the later messages that it blocks.
+
+    ``first`` is the waiting message. ``behind`` has the later messages with the same ordering key.
+    """
 
     first: Incoming
     until: float
-    """The end of the wait, in monotonic seconds."""
+    """The value of ``time.monotonic()`` at which the wait ends."""
     then: Action | None = None
-    """What to do with the first item after the wait."""
+    """The function to call when the wait ends, for example to retry the waiting message."""
     retrying: Received | None = None
-    """The next attempt, if the first item is waiting for one."""
+    """The waiting message with its next attempt number, if it is waiting for a retry."""
     is_postponed: bool = False
-    """Whether the handler asked for the wait. It is then asked again if the item is redelivered."""
+    """Whether the message was postponed rather than failed.
+
+    If the source redelivers it during the wait, it is then handled at once.
+    """
     is_settled: bool = False
-    """Whether the first item is settled by now. Its source must then not be asked about it again."""
+    """Whether the waiting message has now been acknowledged, retried or dead-lettered at the
+    source.
+
+    ``Source.is_lost()`` must then not be called for it.
+    """
     behind: list[Fetched] = field(default_factory=list)
 
 
 class Waiting:
-    """Keeps the waiting items of one worker, and repeats settlements that failed."""
+    """Keeps the messages that wait in one worker's memory.
+
+    It also repeats calls of ``Source.ack()``, ``retry()`` and ``dead_letter()`` that failed because
+    the source was down.
+    """
 
     def __init__(self, source: Source) -> None:
         self.blocked: dict[Hashable, Blocked] = {}
         self.held: deque[tuple[Incoming, Action]] = deque()
-        """The items whose settlement failed, each with the call to repeat."""
+        """The messages that could not be acknowledged, retried or dead-lettered, with the call to
+        repeat.
+        """
         self.last_error = ""
         self._source = source
         self._pausable = source if isinstance(source, Pausable) else None
@@ -55,32 +76,42 @@ class Waiting:
         self._interrupted: dict[tuple[str, UUID], tuple[float, int]] = {}
 
     def block(self, blocked: Blocked) -> None:
-        """Block the ordering key of an item."""
+        """Make later messages with the same ordering key wait behind ``blocked.first``."""
         self.blocked[blocked.first.ordering_key] = blocked
         if self._pausable:
             self._pausable.pause(blocked.first.ordering_key)
 
     def resume(self, key: Hashable) -> None:
-        """Let the source fetch the key again, unless it is still blocked."""
+        """Let the source fetch messages with this ordering key again, unless the key is still
+        blocked.
+        """
         if self._pausable and key not in self.blocked:
             self._pausable.resume(key)
 
     def blocking(self, item: Incoming) -> Blocked | None:
-        """Return what blocks the item's ordering key, if anything does."""
+        """Return the ``Blocked`` entry behind which this message must wait, or None if it can be
+        handled.
+        """
         return self.blocked.get(item.ordering_key) if self.blocked else None
 
     def due_keys(self) -> list[Hashable]:
-        """Return the blocked keys whose wait has ended."""
+        """Return the ordering keys whose first message has waited long enough."""
         now = monotonic()
         return [key for key, blocked in self.blocked.items() if blocked.until <= now]
 
     def seconds_until_due(self) -> float:
-        """Return the time until the next wait ends, which is infinite if nothing waits."""
+        """Return the seconds until a waiting message needs attention, or infinity if none is
+        waiting.
+        """
         due = min((each.until for each in self.blocked.values()), default=inf)
         return max(min(due, self._held_until if self.held else inf) - monotonic(), 0.0)
 
     def forget_lost(self) -> None:
-        """Unblock the keys whose items the source will deliver again."""
+        """Drop the waiting messages that the source has taken back, and unblock their ordering
+        keys.
+
+        The source redelivers them. Their remaining retry delay is remembered for that time.
+        """
         for key, blocked in list(self.blocked.items()):
             if blocked.is_settled or not self._source.is_lost(blocked.first):
                 continue
@@ -94,20 +125,33 @@ class Waiting:
                 self._interrupted[again.identity] = until, again.message.attempt
 
     def was_interrupted(self, received: Received) -> bool:
-        """Return whether the message was lost while it waited for a retry."""
+        """Return whether this is the redelivery of a message whose retry delay was interrupted."""
         return bool(self._interrupted) and received.identity in self._interrupted
 
     def interrupted_wait(self, received: Received) -> tuple[float, int] | None:
-        """Return the end of the delay and the next attempt, if the message was lost while it waited."""
+        """Return and forget the remembered retry state of a redelivered message, or return None.
+
+        The state is the monotonic time at which its retry delay ends, and its next attempt number.
+        It exists if the source took the message back while it was waiting for a retry.
+        """
         return self._interrupted.pop(received.identity, None) if self._interrupted else None
 
     def settle(self, item: Incoming, call: Action) -> None:
-        """Make the call that settles the item. If it fails, hold the item and block its key."""
+        """Run ``call``, which acknowledges, retries or dead-letters the message at the source.
+
+        If the source is down, keep the call to repeat it later, and block the later messages with
+        the same ordering key.
+        """
         if not self._try(item, call) and item.ordering_key is not None:
             self.block(Blocked(item, inf))
 
     def settle_held(self, *, now: bool = False) -> None:
-        """Repeat the failed settlements if that is due, until one fails again: each may take a timeout."""
+        """Repeat the acknowledge, retry and dead-letter calls that failed because the source was
+        down.
+
+        Nothing happens before the backoff has passed, unless ``now`` is true. The method stops at
+        the first call that fails again, because each failure may take as long as a timeout.
+        """
         if monotonic() < self._held_until and not now:
             return
         while self.held:

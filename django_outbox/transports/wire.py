@@ -1,4 +1,7 @@
-"""A message as headers and a body: the binary content mode of CloudEvents, for any transport."""
+"""Convert a message to and from headers and a body, in the binary mode of CloudEvents.
+
+Any transport that can carry headers and a body can use this format.
+"""
 
 from __future__ import annotations
 
