@@ -276,9 +276,9 @@ def check_operation(
             since = stats.taken_at - outbox_settings().alert_age
             is_seen = any(relay.seen_at > since for relay in stats.relays)
             if "no_relay" in found and outbox_settings().routes.are_relayed and not is_seen:
-                yield as_warning(alias, found["no_relay"], "django_outbox.W020")
+                yield as_warning(alias, found["no_relay"], id="django_outbox.W020")
             if "too_old" in found:
-                yield as_warning(alias, found["too_old"], "django_outbox.W021")
+                yield as_warning(alias, found["too_old"], id="django_outbox.W021")
             if connections[alias].vendor == "postgresql":
                 yield from _vacuum(alias)
     except DatabaseError as error:
@@ -335,11 +335,11 @@ def _is_rarely_vacuumed(options: list[str]) -> bool:
     return is_off or _NEEDED not in given
 
 
-def as_warning(alias: str, diagnosis: Diagnosis, check_id: str) -> checks.Warning:
+def as_warning(alias: str, diagnosis: Diagnosis, *, id: str) -> checks.Warning:  # noqa: A002 - as in CheckMessage
     return checks.Warning(
         f"In the database {alias!r}: {diagnosis.summary} {diagnosis.details}".rstrip(),
         hint=f"{diagnosis.advice} Run manage.py outbox_stats to see what is waiting.".lstrip(),
-        id=check_id,
+        id=id,
     )
 
 
@@ -357,20 +357,22 @@ def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
 def vacuum_blocked(pid: int, age: timedelta, application: str, is_active: bool) -> checks.Warning:
     named = f" ({application})" if application else ""
     if is_active:
-        return checks.Warning(
-            f"The session {pid}{named} is running a query in a transaction that began "
-            f"{in_words(age)} ago. This prevents vacuuming and slows down the relay.",
-            hint=f"To see the query, run SELECT query FROM pg_stat_activity WHERE pid = {pid}. To "
+        problem = f"is running a query in a transaction that began {in_words(age)} ago"
+        hint = (
+            f"To see the query, run SELECT query FROM pg_stat_activity WHERE pid = {pid}. To "
             f"cancel it, run SELECT pg_cancel_backend({pid}). Set statement_timeout, or run long "
-            "reports on a replica.",
-            id="django_outbox.W023",
+            "reports on a replica."
+        )
+    else:
+        problem = f"has been idle in a transaction for {in_words(age)}"
+        hint = (
+            "Find out what left the transaction open. To end the session, run SELECT "
+            f"pg_terminate_backend({pid}). To end such sessions automatically, set "
+            "idle_in_transaction_session_timeout."
         )
     return checks.Warning(
-        f"The session {pid}{named} has been idle in a transaction for {in_words(age)}. This "
-        "prevents vacuuming and slows down the relay.",
-        hint="Find out what left the transaction open. To end the session, run SELECT "
-        f"pg_terminate_backend({pid}). To end such sessions automatically, set "
-        "idle_in_transaction_session_timeout.",
+        f"The session {pid}{named} {problem}. This prevents vacuuming and slows down the relay.",
+        hint=hint,
         id="django_outbox.W023",
     )
 

@@ -7,17 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, runtime_checkable
+from typing import Any, ClassVar, Final, Protocol, runtime_checkable
 from uuid import UUID
 
 from django_outbox.causes import Cause
 from django_outbox.logs import Traceback
 from django_outbox.messages import Message
 
-if TYPE_CHECKING:
-    from django_outbox.transports import Source
-
-__all__ = ["Bounded", "Outcome", "Publisher", "Receipt", "Receivable"]
+__all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
 
 # Receipts, which report a publisher's result for each message.
 
@@ -91,19 +88,6 @@ class Bounded(Protocol):
 
 
 @runtime_checkable
-class Receivable(Protocol):
-    """A publisher whose messages ``outbox_consume --publisher ALIAS`` can receive."""
-
-    def create_source(self, *, queues: Sequence[str], prefetch: int) -> Source:
-        """Return a new source for one worker, without connecting.
-
-        :param queues: The values of the ``--queue`` option. There may be none.
-        :param prefetch: The value of the ``--prefetch`` option.
-        :raises ImproperlyConfiguredOutbox: If the arguments do not suit this transport.
-        """
-        ...
-
-
 class Publisher(Protocol):
     """The interface for sending messages to one broker.
 

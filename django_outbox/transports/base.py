@@ -244,6 +244,19 @@ class Timed(Protocol):
         """Note how long it took to handle this many messages."""
 
 
+class Receivable(Protocol):
+    """A publisher whose messages ``outbox_consume --publisher ALIAS`` can receive."""
+
+    def create_source(self, *, queues: Sequence[str], prefetch: int) -> Source:
+        """Return a new source for one worker, without connecting.
+
+        :param queues: The values of the ``--queue`` option. There may be none.
+        :param prefetch: The value of the ``--prefetch`` option.
+        :raises ImproperlyConfiguredOutbox: If the arguments do not suit this transport.
+        """
+        ...
+
+
 class Stop(Protocol):
     """Tells a worker when to stop."""
 
