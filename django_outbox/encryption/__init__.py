@@ -37,7 +37,8 @@ if TYPE_CHECKING:
         EncryptedTextField,
     )
 
-#: The module that defines each name. Names that are not listed are in ``field_types``.
+#: The submodule from which each public name is imported. Names that are not listed are in
+#: ``field_types``.
 _HOMES = {
     "BlindIndexField": "blind_index",
     "Erased": "subjects",

@@ -56,7 +56,9 @@ class BlindSearchMixin:
 
 
 def _can_match(model: type[Model], name: str, term: str) -> bool:
-    """Return whether the term is a possible value of the field and is not empty once normalised.
+    """Return whether it makes sense to search this encrypted field for the admin's search term.
+
+    It does not if the term is not a valid value for the field, or is empty after normalising.
 
     For example, the ``digits`` normaliser turns a person's name into an empty string, which would
     match every row whose value is empty.

@@ -49,7 +49,7 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         return found
 
     def _field_before(self, field: Any) -> Any:
-        """Return the field as the existing migrations define it, following renames."""
+        """Return the field as the existing migrations define it, even if it was since renamed."""
         meta = field.model._meta
         key = (meta.app_label, meta.model_name, field.name)
         return self._old_field(*key[:2], self.renamed_fields.get(key, field.name))
@@ -87,7 +87,10 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
                         altered[f"added_{option}"].append(each)
 
     def generate_removed_fields(self) -> None:
-        """Also remove each blind index whose source field changed, so that it is added again."""
+        """Generate ``RemoveField`` operations, also for blind indexes whose source field changed.
+
+        Django cannot alter such an index, so it is removed and then added again.
+        """
         super().generate_removed_fields()
         for key in list(self._indexes_of_other_sources()):
             self.remove_field(*key)
@@ -108,7 +111,10 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         return None if model is None else model.fields.get(name)
 
     def reorder_operations(self) -> None:
-        """Remove a blind index before its encrypted field is changed, and add it afterwards."""
+        """Order the operations so that no blind index exists while its encrypted field changes.
+
+        The index is removed before that change and added after it.
+        """
         for app_label, found in self.generated_operations.items():
             for each in list(found):
                 if isinstance(each, ops.RemoveField):

@@ -29,9 +29,10 @@ from django_outbox.encryption.queries import label_of
 
 
 class _TagOfSavedRow(DeferredAttribute):
-    """A descriptor that returns None for the blind index of an unsaved row.
+    """A descriptor that makes the blind index of an unsaved instance None instead of an error.
 
-    ``full_clean()`` reads the unique fields of unsaved rows, where a generated field would raise.
+    ``full_clean()`` reads the unique fields of unsaved instances, and Django's generated fields
+    raise an exception in that case.
     """
 
     def __get__(self, instance: Any, cls: Any = None) -> Any:
@@ -114,7 +115,7 @@ class BlindIndexField(models.GeneratedField):
         return super().generated_sql(connection)
 
     def tag(self, text: str, using: str) -> str:
-        """Return the tag to store with this value, which is given as text."""
+        """Return the blind index tag to store for a plaintext value in the database ``using``."""
         __traceback_hide__ = True
         return tag_of(text, context=self._context, normalisers=self.normalisers, using=using)
 
@@ -190,7 +191,8 @@ class BlindExact(Lookup):
     """The ``exact`` lookup of an encrypted field, which compares blind index tags."""
 
     lookup_name = "exact"
-    #: The lookup names the encrypted column, but compares its blind index.
+    #: Tells the query checks in ``queries`` that this lookup is safe: it names the encrypted
+    #: column, but compares its blind index.
     asks_blind_index = True
 
     def get_prep_lookup(self) -> Any:
@@ -243,7 +245,7 @@ class BlindExact(Lookup):
         return {"$or": either}
 
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
-        """Return the field, the tags to search for, and the plaintext values to search for.
+        """Return the encrypted field, the blind index tags and the plaintext values to search for.
 
         The plaintext values find rows that have not been encrypted yet.
         """
@@ -262,7 +264,8 @@ class BlindExact(Lookup):
                 f"{label_of(field)} may still contain values of another library, which its blind"
                 " index cannot find. Run outbox_reencrypt, then remove previously=… from the field."
             )
-        # map() has no frame of its own, whose variables an exception page would show.
+        # Use map() instead of a comprehension, whose stack frame would show the values on an
+        # exception page.
         texts = list(map(field.index_text, self.values()))
         if not texts:
             raise EmptyResultSet

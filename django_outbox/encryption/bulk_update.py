@@ -12,7 +12,8 @@ from django.db.models.lookups import Exact
 
 from django_outbox.encryption.queries import stored_text
 
-#: The maximum number of rows and characters per statement. MariaDB refuses more than 16 MiB.
+#: The maximum number of rows and of characters in one statement. MariaDB refuses a statement of
+#: more than 16 MiB.
 _ROWS, _CHARACTERS = 1000, 2**20
 
 Item = TypeVar("Item")
@@ -31,7 +32,10 @@ class Change(NamedTuple):
 
 
 def in_statements(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[list[Item]]:
-    """Yield batches that each fit into one statement. ``size_of`` returns an item's length."""
+    """Split the items into batches that are each small enough for one SQL statement.
+
+    ``size_of`` returns the number of characters that an item adds to the statement.
+    """
     batch: list[Item] = []
     size = 0
     for item in items:

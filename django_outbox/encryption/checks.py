@@ -49,7 +49,7 @@ def register() -> None:
 
 
 def _message(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:
-    """Return a check error, or a warning if the number begins with W."""
+    """Build a system check message: a warning if ``number`` begins with W, or else an error."""
     kind = checks.Warning if number.startswith("W") else checks.Error
     return kind(text, hint=hint, obj=about, id=f"django_outbox_encryption.{number}")
 
@@ -138,7 +138,11 @@ def _is_open_to_all(provider: FileKeys) -> bool:
 
 
 def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
-    """Load a keyring and return its problems. Append a keyring without problems to ``rings``."""
+    """Load a keyring, and return a check message for each of its problems.
+
+    If it has none, the keyring is appended to ``rings``, so that later keyrings can be compared
+    with it.
+    """
     try:
         ring = conf.load_keyring(name)
         conf.refuse_shared_keys(ring, rings)
@@ -226,7 +230,7 @@ def _check_keys_of_values(rings: list[Keyring], alias: str) -> Iterator[CheckMes
 
 # Checks of models, which report unsupported uses of an encrypted field before migrating.
 
-#: Options of a field that would compare or compute stored values.
+#: Field options that make the database compare stored values, which is meaningless for ciphertext.
 _COMPARING = [
     *("unique", "db_index", "primary_key", "db_collation"),
     *("unique_for_date", "unique_for_month", "unique_for_year"),
@@ -275,7 +279,10 @@ def _compares_tokens(field: EncryptedField, option: str) -> CheckMessage:
 
 
 def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]]:
-    """Yield each model option that compares, sorts or computes values, with the fields it uses."""
+    """Yield a (description, fields) pair for each model option that needs plaintext values.
+
+    Examples are ``Meta.ordering``, indexes and constraints. They do not work on encrypted fields.
+    """
     meta: Any = model._meta
     latest = meta.get_latest_by or ()
     yield f"{meta.label}.Meta.ordering", meta.ordering or ()
@@ -296,7 +303,7 @@ def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]
 
 
 def _compared(condition: Any) -> Iterator[str]:
-    """Yield the lookups in a condition, except for ``isnull`` lookups."""
+    """Yield the lookup paths in a ``Q`` object that compare a value, so all except ``isnull``."""
     for child in condition.children if isinstance(condition, Q) else ():
         if isinstance(child, Q):
             yield from _compared(child)
@@ -550,10 +557,10 @@ def _fields_in(migrations: Iterable[Any]) -> Iterator[EncryptedField]:
 
 
 def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) -> str | None:
-    """Return the column name (context) that the stored values were encrypted for.
+    """Detect stored values that were encrypted under an old name of the field, and return it.
 
-    Return None if a sample of the values shows no difference from the context of the field.
-    ``known`` holds the names to try in addition to the field's own context.
+    That name is the field's former ``context``. A sample of the values is decrypted with each name
+    in ``known``. Return None if no value needs a name other than the field's own.
     """
     ring, own = conf.keyring(), source.field.seal_context
     for raw in filter(crypto.looks_sealed, source.stored(alias, sample=True)):

@@ -26,13 +26,16 @@ from django.utils.functional import cached_property
 
 # Extending methods of other libraries.
 
-#: Every method that ``wrap`` has extended, as (class, name of the method).
+#: The (class, method name) of every method that ``wrap`` has patched.
 wrapped: set[tuple[type, str]] = set()
 _applied: set[tuple[type, str, str]] = set()
 
 
 def wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method by ``wrapper(original, self, ...)``. Repeating a call does nothing."""
+    """Patch a method of a class so that it calls ``wrapper(original, self, ...)`` instead.
+
+    Applying the same patch again does nothing.
+    """
     if (owner, name, wrapper.__module__) in _applied:
         return
     _applied.add((owner, name, wrapper.__module__))
@@ -103,7 +106,10 @@ class _NotifyingLoader:
 
 
 def report_unique_fields(names_of: Callable[[type[Model]], list[str]]) -> None:
-    """Tell Django that these fields are unique, although their columns have no constraint.
+    """Make Django treat certain fields as unique, although their columns have no constraint.
+
+    ``names_of`` returns those fields for a model. They are encrypted fields whose blind index is
+    unique.
 
     The check of ``USERNAME_FIELD``, ``createsuperuser`` and ``in_bulk()`` read
     ``Options.total_unique_constraints``. Migrations and the schema editor do not.
@@ -131,7 +137,7 @@ def is_true(condition: Q, values: dict[str, Any], using: str) -> bool:
     A result of NULL counts as false.
     """
     __traceback_hide__ = True
-    # Versions of Django disagree about what Q.check() makes of NULL, so it never gets one.
+    # Versions of Django differ in how Q.check() treats NULL, so convert the result to 1 or 0 first.
     outcome = Case(When(condition, then=Value(1)), default=Value(0))
     return Q(Exact(outcome, Value(1))).check(values, using=using)
 
@@ -188,7 +194,8 @@ def extend_autodetector(extension: type) -> None:
     for module in (makemigrations, migrate):
         # Later apps subclass the module's MigrationAutodetector, not the command's attribute.
         module.MigrationAutodetector = module.Command.autodetector = found  # type: ignore[attr-defined]
-    # The migrate command of django-tenants names the autodetector again, and Django requires both to agree.
+    # The migrate command of django-tenants sets its own autodetector, and Django requires
+    # makemigrations and migrate to use the same one.
     when_imported(
         "django_tenants.management.commands.migrate_schemas",
         lambda module: setattr(
@@ -198,14 +205,17 @@ def extend_autodetector(extension: type) -> None:
 
 
 class AutodetectorHooks:
-    """A base class, listed before ``MigrationAutodetector``, that hides its private methods."""
+    """A mixin that gives public hooks to the private methods of Django's migration autodetector.
+
+    List it before ``MigrationAutodetector`` in the base classes.
+    """
 
     def remove_field(self, app_label: str, model_name: str, name: str) -> None:
         """Add a ``RemoveField`` operation."""
         self._generate_removed_field(app_label, model_name, name)  # type: ignore[attr-defined]  # a mixin
 
     def reorder_operations(self) -> None:
-        """Change the order of ``generated_operations`` after Django has sorted them."""
+        """Reorder ``generated_operations`` after Django has sorted them. Override this hook."""
 
     def _sort_migrations(self) -> None:
         super()._sort_migrations()  # type: ignore[misc]  # a mixin

@@ -39,7 +39,7 @@ Keys = TypeVar("Keys")
 
 #: The names of the keyring that encrypts values and the keyring that computes blind index tags.
 DEFAULT, INDEX = "default", "index"
-#: The name of the keyring that encrypts the keys of persons.
+#: The name of the keyring that encrypts the per-person keys, which erasure destroys.
 SUBJECTS = "subjects"
 RINGS = (DEFAULT, INDEX, SUBJECTS)
 _KEYS = (
@@ -65,12 +65,14 @@ class EncryptionSettings:
     """``settings.OUTBOX_ENCRYPTION`` with its defaults filled in. See docs/reference/encryption.md."""
 
     providers: Mapping[str, KeyProvider] = field(default_factory=dict, repr=False)
-    #: The provider of each topic key that another service exported, by topic.
+    #: For each topic of another service, the provider that loads the keys which that service
+    #: exported for it.
     topic_providers: Mapping[str, TopicKeyProvider] = field(default_factory=dict, repr=False)
     on_error: Literal["raise", "sentinel"] = "raise"
     #: The lower-case contexts (such as ``crm.customer.tax_id``) of columns that may hold plaintext.
     allow_plaintext: frozenset[str] = frozenset()
-    #: Contexts whose plaintext may look like the ciphertext of another library.
+    #: The contexts of columns whose plaintext values may legitimately look like another library's
+    #: ciphertext, and must not be rejected for that.
     allow_foreign_tokens: frozenset[str] = frozenset()
     #: The key management services that wrap keys, by name.
     key_services: Mapping[str, KeyService] = field(default_factory=dict, repr=False)
@@ -104,7 +106,8 @@ def settings_problems() -> list[tuple[str, str]]:
 def keyring(name: str = DEFAULT) -> Keyring:
     """Return a keyring, loading it on first use and reloading it periodically.
 
-    :param name: ``"default"`` for the encryption keys, or ``"index"`` for the blind index keys.
+    :param name: ``"default"`` for the encryption keys, ``"index"`` for the blind index keys, or
+        ``"subjects"`` for the keys that encrypt the per-person keys.
     :returns: The keyring that this process currently uses.
     :raises KeyringError: If the keyring is not configured, is invalid, or cannot be loaded.
     :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
@@ -116,7 +119,10 @@ def keyring(name: str = DEFAULT) -> Keyring:
 
 
 def keyring_if_configured() -> Keyring | None:
-    """Return the default keyring, or None if there is none, as in a service that only consumes."""
+    """Return the default keyring, or None if it is not configured.
+
+    A service that only consumes events may have no keyring.
+    """
     return keyring() if DEFAULT in encryption_settings().providers else None
 
 
@@ -198,7 +204,10 @@ def _unloaded(
 
 
 def _next_keyring(name: str, old: Keyring | None) -> Keyring:
-    """Load the keyring that is to replace ``old``. Return ``old`` itself if nothing has changed."""
+    """Load and return the current version of a keyring, or ``old`` if nothing has changed.
+
+    Raise ``KeyringError`` if a key id of ``old`` now has a different key.
+    """
     ring = load_keyring(name)
     refuse_shared_keys(ring, [each.keys for each in list(_rings.values()) if each.keys])
     for key in old or ():
@@ -213,7 +222,7 @@ def _next_keyring(name: str, old: Keyring | None) -> Keyring:
 
 
 def _following(name: str, ring: Keyring) -> Keyring:
-    """Return a copy of the keyring that looks for unknown key ids in its later versions."""
+    """Return a copy of the keyring that reloads its keys when asked for an unknown key id."""
     return replace(ring, latest=partial(_latest, name))
 
 
@@ -383,7 +392,7 @@ def _key_services(
 
 
 def _backend(entry: Mapping[str, Any]) -> Any:
-    """Create the class that ``BACKEND`` names, with the other options as keyword arguments."""
+    """Instantiate the class that ``BACKEND`` names, with the other options as keyword arguments."""
     options = {str(key).lower(): value for key, value in entry.items() if key != "BACKEND"}
     return import_string(entry["BACKEND"])(**options)
 

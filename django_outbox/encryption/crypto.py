@@ -52,10 +52,10 @@ SUBJECT_PREFIX = f"{VERSION}.s."
 KEY_ID_LENGTH = 32
 ERASED = f"{VERSION}.x"
 BAR = "|"
-#: What follows a blind-index tag in a stored value.
+#: The text that follows the blind index tag in a stored value, and marks where the tag ends.
 AFTER_TAG = f"{BAR}{VERSION}."
 TAG_HEX_DIGITS = 32
-#: The longest ``<index kid>:<32 hex digits>``.
+#: The maximum length of a blind index tag, which has the form ``<index kid>:<32 hex digits>``.
 TAG_LENGTH = KID_LENGTH + 1 + TAG_HEX_DIGITS
 #: The length of an encrypted empty value: 28 bytes of nonce and authentication tag, in base64.
 _SHORTEST_BODY = 38
@@ -94,7 +94,7 @@ def parse(stored: str) -> Token:
 
 
 def subject_key_id(stored: str) -> str | None:
-    """Return the id of the person's key that a stored value names, or None if it names none."""
+    """Return the id of the per-person key that encrypted a stored value, or None if none did."""
     match = _SUBJECT_TOKEN.match(stored)
     return None if match is None else match[1]
 
@@ -122,7 +122,10 @@ FAILED = (
 
 
 class ContextCipher:
-    """A thread-safe cipher for one key and one column, whose permanent name is ``context``."""
+    """Encrypts and decrypts the values of one column with one key. It is thread-safe.
+
+    ``context`` is the column's permanent name, usually ``app.model.field``.
+    """
 
     __slots__ = ("_aead", "_bare_data", "_header", "_tagged_data")
 
@@ -130,7 +133,8 @@ class ContextCipher:
         self._aead = AESGCM(derive(secret, "field", context))
         self._header = header(kid)
         self._bare_data = format_pae("field", self._header, context)
-        # The encoding with the tag as an extra part, cut off where that part begins.
+        # Precompute the authenticated data for values with a blind index tag, up to the point where
+        # the tag's length and text are appended.
         self._tagged_data = format_pae("field", self._header, context, b"")[:-8]
 
     def seal(self, plaintext: bytes, tag: str | None, nonce: bytes) -> str:
@@ -154,7 +158,10 @@ _cipher = lru_cache(maxsize=_CACHED_CIPHERS)(ContextCipher)
 
 @lru_cache(maxsize=_CACHED_CIPHERS)
 def _ciphers(keyring: Keyring, context: str) -> dict[str, ContextCipher]:
-    """Return one column's cipher for each active key, by the prefix that stores the key's id."""
+    """Return a cipher for each active key of the keyring, to decrypt one column's values.
+
+    The dict is keyed by the prefix of a stored value, such as ``ob1.g.<kid>.``.
+    """
     return {header(key.kid): _cipher(key.secret, key.kid, context) for key in keyring.active}
 
 
@@ -206,7 +213,7 @@ def forget_ciphers() -> None:
 
 
 class SubjectSecret(NamedTuple):
-    """A person's key in plaintext, and its id."""
+    """The decrypted key that protects one person's data, and its id."""
 
     key_id: str
     secret: bytes
@@ -217,9 +224,11 @@ class SubjectSecret(NamedTuple):
 
 @lru_cache(maxsize=_CACHED_CIPHERS)
 def _subject_format(context: str, has_tag: bool) -> tuple[bytes, bytes, bytes]:
-    """Return the input of HKDF-Expand, and the authenticated data before and after the header.
+    """Precompute the bytes that are the same for all per-person encryptions in one column.
 
-    With ``has_tag``, the data ends where the length of the tag begins.
+    Return the input for deriving the column's key, and the parts of the authenticated data before
+    and after the value's header. With ``has_tag``, the caller must append the blind index tag and
+    its length.
     """
     blank = b"?" * (len(SUBJECT_PREFIX) + KEY_ID_LENGTH + 1)
     data = (
@@ -251,7 +260,7 @@ def seal_for_subject(
     *,
     nonce: bytes | None = None,
 ) -> str:
-    """Encrypt a value like ``seal()``, but with a person's key."""
+    """Encrypt a column value with a person's own key, and return the text to store."""
     __traceback_hide__ = True
     if nonce is None:
         nonce = os.urandom(NONCE_BYTES)
@@ -262,7 +271,7 @@ def seal_for_subject(
 
 
 def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
-    """Decrypt a value that ``seal_for_subject()`` returned, or raise ``DecryptionFailed``."""
+    """Decrypt a column value with a person's own key, or raise ``DecryptionFailed``."""
     __traceback_hide__ = True
     header = f"{SUBJECT_PREFIX}{key.key_id}."
     tag, _, encoded = stored.partition(header)

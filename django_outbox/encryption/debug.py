@@ -47,10 +47,12 @@ _SECTION = re.compile(r"^(LINE \d+|DETAIL|CONTEXT|QUERY|STATEMENT|HINT): ?", re.
 #: quotation marks. The apostrophe in "doesn't" or "Can't" does not count as one.
 _QUOTE = r"""(?:"|(?<!n)'|'(?!t\b))"""
 _QUOTED = re.compile(rf"{_QUOTE}(?:.*{_QUOTE}|.*)", re.DOTALL)
-#: PostgreSQL's errors that quote only names: classes of SQLSTATE (connection, transaction state, login,
-#: dependencies, deadlock, resources, locks, shutdown, I/O), and codes for permissions and duplicate objects.
+#: The SQLSTATE prefixes of PostgreSQL errors whose messages quote only names and never row values:
+#: connection, transaction state, login, dependencies, deadlock, resources, locks, shutdown, I/O,
+#: permissions and duplicate tables.
 _STATES_WITHOUT_VALUES = ("08", "25", "28", "2B", "40", "53", "55", "57", "58", "42501", "42P07")
-#: The same for MySQL: access denied, unknown database or table, missing key or default, lost connection.
+#: The MySQL error numbers whose messages never quote row values: access denied, unknown database or
+#: table, missing key or default, and lost connection.
 _CODES_WITHOUT_VALUES = frozenset(
     {1044, 1045, 1049, 1051, 1091, 1142, 1143, 1146, 1364, 1553, 2002, 2003, 2005, 2006, 2013}
 )
@@ -165,7 +167,10 @@ def _may_quote_values(error: BaseException | None) -> bool:
 
 
 def _masked_text(text: str, names: set[str], *, is_integrity: bool, quotes_values: bool) -> str:
-    """Return a database error's text with quoted words masked, unless they are in ``names``."""
+    """Return a database error's text with the row values in it masked.
+
+    Quoted words are kept if they are in ``names``, the words of the SQL statement.
+    """
     message, *sections = _SECTION.split(text)
     if is_integrity:
         # Integrity errors quote only names, except for MySQL's "Duplicate entry".

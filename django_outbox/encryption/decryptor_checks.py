@@ -1,4 +1,4 @@
-"""System checks for fields that still hold, or may hold, the values of another library."""
+"""System checks for encrypted fields that are being migrated from another encryption library."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def register() -> None:
 
 
 def check_decryptors(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check each field that has the option ``previously``."""
+    """Report problems of fields that use ``previously=`` to read another library's ciphertext."""
     return [each for field in encrypted_fields() if field.previously for each in _check(field)]
 
 
@@ -63,7 +63,9 @@ def _check(field: EncryptedField) -> Iterator[CheckMessage]:
 def check_unconverted(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Report columns in which lookups would miss another library's values, judging by a sample.
+    """Report indexed columns that contain another library's ciphertext, which lookups would miss.
+
+    Only a sample of each column is read.
 
     This check runs only with ``check --database`` and ``migrate``.
     """

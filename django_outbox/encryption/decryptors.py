@@ -26,7 +26,10 @@ __all__ = ["Decryptor", "EncryptedModelFields", "FernetEncryptedFields"]
 
 @runtime_checkable
 class Decryptor(Protocol):
-    """The interface of an object in an encrypted field's ``previously`` list."""
+    """The interface for decrypting values that another encryption library wrote.
+
+    Pass instances in an encrypted field's ``previously`` list.
+    """
 
     def decrypt(self, stored: str, field: models.Field[Any, Any]) -> str | None:
         """Return the plaintext of a stored value.
@@ -45,10 +48,13 @@ class FernetDecryptor(ABC):
 
     @abstractmethod
     def fernet(self) -> MultiFernet:
-        """Return the library's keys. Raise ``EncryptionSettingsError`` if its settings are wrong."""
+        """Return a ``MultiFernet`` with the other library's keys.
+
+        Raise ``EncryptionSettingsError`` if the settings that hold them are missing or invalid.
+        """
 
     def decrypt(self, stored: str, field: models.Field[Any, Any]) -> str | None:
-        """Return the plaintext, or None if the text is not a token of one of the keys."""
+        """Decrypt a Fernet token, or return None if none of the library's keys can decrypt it."""
         __traceback_hide__ = True
         fernet = self.fernet()
         try:
@@ -67,7 +73,7 @@ class EncryptedModelFields(FernetDecryptor):
         self._keys = keys
 
     def fernet(self) -> MultiFernet:
-        """Return the keys as they are configured."""
+        """Return a ``MultiFernet`` with the given keys, or else with ``FIELD_ENCRYPTION_KEY``."""
         __traceback_hide__ = True
         keys = _secrets(self, self._keys, "FIELD_ENCRYPTION_KEY")
         try:
@@ -96,7 +102,7 @@ class FernetEncryptedFields(FernetDecryptor):
         self._salt_keys = salt_keys
 
     def fernet(self) -> MultiFernet:
-        """Return a key for each combination of a secret and a salt."""
+        """Return a ``MultiFernet`` with a key derived from each combination of secret and salt."""
         __traceback_hide__ = True
         secrets = _secrets(self, self._secret_keys, "SECRET_KEY")
         if self._secret_keys is None:
@@ -104,7 +110,11 @@ class FernetEncryptedFields(FernetDecryptor):
         return _derived(secrets, _secrets(self, self._salt_keys, "SALT_KEY"))
 
     def decrypt(self, stored: str, field: models.Field[Any, Any]) -> str | None:
-        """Return the plaintext. In JSON, the library encrypts each value separately, as a string."""
+        """Decrypt a value of django-fernet-encrypted-fields, or return None if no key fits.
+
+        In a JSON field, that library encrypts each value separately, so all of them come back as
+        strings.
+        """
         __traceback_hide__ = True
         if not isinstance(field, models.JSONField):
             return super().decrypt(stored, field)

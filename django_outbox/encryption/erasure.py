@@ -1,8 +1,10 @@
-"""Erase a person, apply the journal of erasures after a restore, and export a person's data.
+"""Erase a person's data, repeat erasures after a restore, and export a person's data.
 
-An erasure empties the person's key and cleans every *place* in one transaction. Emptying the key
-makes all copies of their values unreadable. Cleaning removes what does not depend on that key,
-such as blind index tags. After the commit, the erasure is written to the journal.
+An erasure runs in one transaction. It destroys the person's key, which makes all copies of their
+encrypted values unreadable. It then asks each registered ``Place`` (a store of personal data, such
+as model columns or the outbox) to remove what does not depend on that key, such as blind index
+tags. After the commit, the erasure is written to the journal, a record outside the database that
+survives a restore.
 """
 
 from __future__ import annotations
@@ -36,17 +38,22 @@ subject_erased = Signal()
 
 @dataclass(frozen=True, slots=True)
 class Person:
-    """What a place needs to find one person's data. The person's tenant is active."""
+    """The identity and key ids of the person whose data is being erased or exported.
+
+    It is passed to the methods of each ``Place``, which run with the person's tenant active.
+    """
 
     subject: Subject
     tenant: str
     #: The alias of the database that holds the person's keys.
     using: str
     key_ids: frozenset[str]
-    #: Whether data that has the subject's id, but uses none of these keys, is this person's too.
-    #: It is not if the keys are from before ``begin_anew()``.
+    #: Whether to also erase data that only has the person's id and uses none of ``key_ids``. It is
+    #: false when an old erasure is repeated for a person who has since got a new key from
+    #: ``begin_anew()``.
     is_current: bool = True
-    #: Whether the keys are already known to be erased, so that refusing would protect nothing.
+    #: Whether the person's keys were already erased. If so, ``ErasureRefused`` is not raised,
+    #: because refusing could no longer save anybody's data.
     is_erased: bool = False
 
 
@@ -58,16 +65,22 @@ class Erasure:
     dry_run: bool = False
     #: Whether the person had a key. False if they were unknown, or had already been erased.
     had_key: bool = False
-    #: The number of values or messages that were erased in each column or other place.
+    #: The number of erased values or messages, by the name of the column or other store.
     erased: dict[str, int] = field(default_factory=dict)
-    #: The places that may still hold data of the person, each with an explanation.
+    #: The names of stores that may still hold the person's data, such as backups, each with an
+    #: explanation.
     not_reached: dict[str, str] = field(default_factory=dict)
-    #: Whether the erasure is in the journal. This becomes true only after the commit.
+    #: Whether the erasure was written to the erasure journal, so that it survives a restore. This
+    #: becomes true only after the commit.
     is_journalled: bool = False
 
 
 class Place(Protocol):
-    """Something that holds data of persons, such as the columns of models or the outbox."""
+    """The interface of a store of personal data that takes part in erasures and exports.
+
+    Examples are the encrypted columns of models, and the outbox. Add your own with
+    ``register_place()``.
+    """
 
     def erase(self, person: Person, report: Erasure) -> None:
         """Remove the person's data in the open transaction, and add what was found to the report.
@@ -95,25 +108,29 @@ _unreached = {
 
 
 def register_place(name: str, place: Place) -> None:
-    """Make ``erase()`` and ``export_subject()`` visit another place. Call this from ``ready()``.
+    """Include another store of personal data in ``erase()`` and ``export_subject()``.
 
-    :param name: A name that no other place has.
+    Call this function from an app's ``ready()``.
+
+    :param name: A unique name for the store.
     :param place: An object with the methods of ``Place``.
     """
     _places[name] = place
 
 
 def register_unreached(name: str, explanation: str) -> None:
-    """Make every erasure report a place that it does not reach. Call this from ``ready()``.
+    """Add a warning to every erasure report about a store that ``erase()`` cannot clean.
 
-    :param name: The name of the place, such as ``"search index"``.
-    :param explanation: What the place may hold, and how to remove it.
+    Call this function from an app's ``ready()``.
+
+    :param name: The name of the store, such as ``"search index"``.
+    :param explanation: What the store may hold, and how to remove it.
     """
     _unreached[name] = explanation
 
 
 def declared_kinds() -> set[str]:
-    """Return the kinds of subjects that the project's fields and event types name."""
+    """Return the kinds of person, such as ``"customer"``, used in the ``subject=`` options."""
     of_fields = {each.subject[0] for each in subject_fields()}
     return of_fields | {each.kind for each in topic_subjects.values()}
 
@@ -122,12 +139,12 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     """Make every value that is encrypted with a person's key unreadable. This cannot be undone.
 
     The erasure joins the open transaction, or else commits by itself. It can be repeated. Erasing
-    an unknown person prevents data from being stored for them later. In a project with tenants,
-    the person is one of the active tenant.
+    an unknown person prevents data from being stored for them later. In a project with tenants, the
+    person is looked up in the active tenant.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :param dry_run: If true, only report what would be erased.
-    :returns: What was erased, and which places were not reached.
+    :returns: What was erased, and which stores may still hold the person's data.
     :raises InvalidSubject: If no field or event type names this kind of subject.
     :raises ErasureRefused: If a row of another person is encrypted with this person's key.
     :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
@@ -228,7 +245,10 @@ def _backups(rows: list[SubjectKey]) -> dict[str, str]:
 
 
 def erase_again(*, dry_run: bool = False) -> Iterator[Erasure]:
-    """Repeat each erasure that is in the journal but not in the database, and yield its result."""
+    """Repeat the erasures that a database restore has undone, and yield a report for each.
+
+    They are the erasures that the journal lists but the database does not reflect.
+    """
     living, unknown = journal.unapplied()
     for entry in (*living, *unknown):
         with journal.in_tenant_if_known(entry.tenant):
@@ -260,10 +280,11 @@ def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
 
 
 def keep_erasures(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> None:
-    """Let an erasure win when ``loaddata`` replaces a key. This is a ``pre_save`` receiver.
+    """Keep a person erased when ``loaddata`` overwrites their key row (``pre_save`` receiver).
 
-    An older fixture must not restore an erased key. A newer fixture erases the person completely,
-    because ``outbox_erase --again`` would afterwards see nothing left to do.
+    An older fixture must not restore an erased key. If a newer fixture has the key as erased, the
+    whole erasure is run now, because ``outbox_erase --again`` would afterwards see nothing left to
+    do.
     """
     stored = key_rows(using).filter(pk=instance.pk).first() if raw else None
     if stored is None or bool(stored.wrapped) == bool(instance.wrapped):

@@ -72,7 +72,7 @@ class KeyringError(EncryptionError):
 
 
 def provider_outage(error: BaseException) -> KeyringError | None:
-    """Return the error of an unreachable key provider that led to this error, or None.
+    """Return the ``KeyringError`` behind this error if a key provider is unreachable, or None.
 
     The error may have been wrapped in another exception, or in an exception group.
     """
@@ -124,7 +124,7 @@ class StillInUse(EncryptionError):
 
 
 class InvalidSubject(EncryptionError, ValueError):
-    """The person whom a value belongs to is missing or is named wrongly. Nothing was written."""
+    """The id of the person who owns a value is missing or invalid. Nothing was written."""
 
 
 class SubjectErased(EncryptionError):
@@ -140,9 +140,9 @@ class ErasureRefused(EncryptionError):
 
 
 def is_about_erased(error: BaseException) -> bool:
-    """Return whether the error is ``SubjectErased``, or was raised explicitly from one."""
+    """Return whether the error is ``SubjectErased``, or has one as its direct cause."""
     return isinstance(error, SubjectErased) or isinstance(error.__cause__, SubjectErased)
 
 
 class JournalError(EncryptionError):
-    """The journal of erasures could not be read or written."""
+    """The erasure journal, which records erasures outside the database, is not accessible."""

@@ -275,7 +275,7 @@ class EncryptedBinaryField(EncryptedField):
             self.validators.append(MaxLengthValidator(self.max_length))
 
     def deconstruct(self) -> Any:
-        """Return the field's arguments for migrations, where ``editable`` defaults to False."""
+        """Return the field's definition for migrations, with ``editable`` only if it is true."""
         name, path, args, kwargs = super().deconstruct()
         if self.editable:
             kwargs["editable"] = True
@@ -297,7 +297,10 @@ class EncryptedBinaryField(EncryptedField):
         return plaintext
 
     def from_clear(self, text: str) -> Any:
-        """Raise ``ValueError``, because each database converts binary data to text differently."""
+        """Raise ``ValueError``, because existing unencrypted binary values cannot be read.
+
+        Each database converts binary data to text differently when the column's type changes.
+        """
         raise ValueError
 
     def to_python(self, value: Any) -> Any:

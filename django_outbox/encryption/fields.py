@@ -62,7 +62,7 @@ logger = logging.getLogger("django_outbox.encryption")
 
 
 class OwnContext(str):
-    """The default of a field's ``context`` argument, as a string that equals every other string.
+    """The default value of a field's ``context``, which compares equal to every other string.
 
     The context is the column name that values are encrypted for, by default ``app.model.field``.
 
@@ -98,11 +98,11 @@ class EncryptedField(models.Field):
     """
 
     is_encrypted = True
-    #: Django's message quotes the value, and error messages can end up in logs.
+    #: Replaces Django's message, which quotes the value, because error messages can end up in logs.
     default_error_messages = {"invalid_choice": _("The value is not a valid choice.")}
-    #: Whether a blind index over values of this type makes sense.
+    #: Whether a field of this type can have a ``BlindIndexField``.
     can_be_indexed = True
-    #: Naming a subject changes no column, so its migration runs no SQL.
+    #: Changing the ``subject`` option changes no column, so its migration runs no SQL.
     non_db_attrs = (*models.Field.non_db_attrs, "subject")
     descriptor_class = overwrites.EncryptedAttribute
     #: If this field is a copy in a history table, the context of the field that it was copied from.
@@ -127,8 +127,8 @@ class EncryptedField(models.Field):
     def _set_context(self, given: str | None, own: str) -> None:
         #: Whether the model or a migration passes the context explicitly.
         self.has_given_context = bool(given) and not isinstance(given, OwnContext)
-        #: The context that values are encrypted for. It is a plain ``str``, never an
-        #: ``OwnContext``.
+        #: The column name that values are encrypted for, usually ``app.model.field``. It is a plain
+        #: ``str``, never an ``OwnContext``.
         self.seal_context = str(given or own)
 
     def deconstruct(self) -> Any:
@@ -230,7 +230,10 @@ class EncryptedField(models.Field):
         return self.from_clear(raw)
 
     def _is_of_other_library(self, raw: str) -> bool:
-        """Return whether the column is being converted and the text is another library's value."""
+        """Return whether the stored text is another library's ciphertext that awaits conversion.
+
+        This is only tested if the field has ``previously`` or is listed in ``ALLOW_PLAINTEXT``.
+        """
         __traceback_hide__ = True
         if not (self.previously or allows_plaintext(self.seal_context)):
             return False
@@ -248,8 +251,9 @@ class EncryptedField(models.Field):
     ) -> bytes:
         """Decrypt the stored text and return its plaintext, or raise ``EncryptionError``.
 
-        If the text names a person's key, ``wrapped`` is that key as it is stored. Without it, the
-        key is read from the database ``using``. An erased value raises ``SubjectErased``.
+        If the value was encrypted with a person's own key, ``wrapped`` can supply that key in its
+        stored, encrypted form. Otherwise the key is read from the database ``using``. An erased
+        value raises ``SubjectErased``.
 
         A field of a history table also accepts ciphertext of the original model's column, because a
         value that was unreadable when the row was copied is stored unchanged.
@@ -312,7 +316,7 @@ class EncryptedField(models.Field):
         return self.get_db_prep_value(value, connection)
 
     def _for_subject(self, value: Any, owner: models.Model | None, connection: Any) -> Any:
-        """Encrypt the value with the key of the person whom the instance ``owner`` names."""
+        """Encrypt the value with the key of the person who owns the model instance ``owner``."""
         __traceback_hide__ = True
         using = connection.alias
         subject = None if owner is None else subject_fields.subject_of(self, owner)
@@ -325,7 +329,8 @@ class EncryptedField(models.Field):
         if not subject_fields.needs_key(value):
             return self.get_db_prep_value(value, connection)
         if subject is None:
-            # A default says nothing about a person, and migrations write it without an instance.
+            # Empty and default values are not personal, and migrations write them without an
+            # instance, so use the keyring.
             if subject_fields.is_empty(value) or value == self.default:
                 return self.get_db_prep_value(value, connection)
             raise InvalidSubject(self._why_no_subject(owner), place=self.seal_context)
@@ -426,7 +431,7 @@ class EncryptedField(models.Field):
         return value.raw
 
     def is_clear(self, raw: str, using: str) -> bool:
-        """Return whether the stored text should be read by ``read_plaintext()`` and not decrypted.
+        """Return whether the stored text is plaintext or another library's ciphertext.
 
         Always return False unless the column is listed in ``ALLOW_PLAINTEXT`` or the field has
         decryptors in ``previously``.
@@ -535,7 +540,10 @@ class EncryptedField(models.Field):
     # In queries.
 
     def select_format(self, compiler: Any, sql: str, params: Any) -> Any:
-        """Select the person's key together with the value, if the field names a subject."""
+        """Extend the column's SELECT expression to also fetch the key of the row's person.
+
+        This saves a query for each row. It applies only to fields with the ``subject`` option.
+        """
         # A subquery passes the stored text on, and the outermost query adds the key.
         if self.subject is None or compiler.query.subquery or carries_stored():
             return sql, params
@@ -644,7 +652,10 @@ class EncryptedField(models.Field):
 
 
 def column_text(value: object) -> str:
-    """Return a column's value as text. Until its migration has run, the column may have another type."""
+    """Convert a value from the database driver to text.
+
+    An encrypted column may still have its old type, such as binary, until its migration has run.
+    """
     __traceback_hide__ = True
     return bytes(value).decode("latin-1") if isinstance(value, memoryview | bytes) else str(value)
 

@@ -37,16 +37,18 @@ _RETRY_AFTER = 5.0
 #: The keys that this process has verified, as (database, tenant, keyring, kid, fingerprint), and
 #: the monotonic time at which to verify each again.
 _verified: dict[_Use, float] = {}
-#: Keys that this process has recorded and not yet seen committed.
+#: The keys whose fingerprint this process has inserted in a transaction that has not committed yet.
 _uncommitted: set[_Use] = set()
 #: The connection's list of commit hooks when each uncommitted key was last seen. Django replaces
 #: the list at every rollback, even to a savepoint, so the same list means that the row still
 #: exists.
 _commit_hooks: dict[_Use, list[Any]] = {}
-#: Keys that had no fingerprint at a search, and when to check again (monotonic seconds).
+#: The keys that had no recorded fingerprint when they were used for a lookup, and the monotonic
+#: time at which to check each again.
 _absent: dict[_Use, float] = {}
 _ABSENT_FOR = 60.0
-#: PostgreSQL's SQLSTATE and MySQL's error number. Drivers raise one class for these and for a missing privilege.
+#: The error codes of PostgreSQL and MySQL for a missing table and a missing column. The exception
+#: class is not enough, because drivers use the same one for a missing privilege.
 _NO_TABLE = ("42P01", 1146)
 _NO_COLUMN = ("42703", 1054)
 
@@ -80,7 +82,7 @@ def verify_for_writing(ring: Keyring, using: str) -> Key:
 
 
 def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
-    """Verify the active keys against their fingerprints and return them, without writing.
+    """Return the keys for a blind index lookup, after verifying them against their fingerprints.
 
     Without this check, a wrong index key would make every search silently return no rows.
     """
@@ -161,10 +163,11 @@ def keys_are_missing(rings: Iterable[Keyring], using: str) -> bool:
 
 
 def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
-    """Mark the key as destroyed, so that all processes stop encrypting with it.
+    """Record in the database that the key is destroyed, so that all processes stop using it.
 
-    Processes notice the mark within ``KNOWN_FOR`` seconds. A retired key can still decrypt and
-    search. Raise ``WrongKey`` if the id was recorded for a different key.
+    Processes stop encrypting with it within ``KNOWN_FOR`` seconds. While it is in a keyring as
+    retired, it can still decrypt and search. Raise ``WrongKey`` if the id was recorded for a
+    different key.
     """
     rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     canary = "" if key.state is KeyState.DESTROYED else _canary(key, ring)
@@ -180,7 +183,7 @@ def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
 
 
 def unmark_destroyed(ring: Keyring, key: Key, using: str) -> None:
-    """Remove the mark that ``mark_destroyed()`` set, so that the key can be used again."""
+    """Undo ``mark_destroyed()`` in the database, so that the key can be used again."""
     rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     rows.filter(ring=ring.name, kid=key.kid, fingerprint=key.fingerprint).update(destroyed_at=None)
 
@@ -313,7 +316,10 @@ def _committed(use: _Use) -> None:
 
 
 def _fingerprints_alias(using: str) -> str:
-    """Return the database that holds the fingerprints for ``using``, which routers may change."""
+    """Return the alias of the database that stores the key fingerprints for database ``using``.
+
+    That is ``using`` itself, unless a router keeps the fingerprint table out of it.
+    """
     if router.allow_migrate_model(using, KeyFingerprint):
         return using
     return router.db_for_write(KeyFingerprint)

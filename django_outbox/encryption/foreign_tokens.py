@@ -12,13 +12,16 @@ from base64 import urlsafe_b64decode
 #: PostgreSQL writes ``bytea`` like this when the column is converted to text.
 _HEX = re.compile(r"\\x((?:[0-9a-f]{2})+)")
 _BASE64_FERNET = r"(gAAAAA[A-Za-z0-9_+/-]{92,})={0,2}"
-#: The whole text, or ``str()`` of the bytes.
+#: Matches a text that is one Fernet token, also in the form ``b'…'`` that ``str()`` gives for
+#: bytes.
 _WHOLE = re.compile(rf"(?:b')?{_BASE64_FERNET}'?")
-#: Libraries encrypt a JSON document as one string, or each of its values separately.
+#: Matches a Fernet token in JSON text. Libraries encrypt a JSON document as one string, or each of
+#: its values separately.
 _IN_JSON = re.compile(rf'"{_BASE64_FERNET}"')
-#: A Fernet token's version, timestamp, initialisation vector and signature, in bytes.
+#: The combined size in bytes of a Fernet token's version, timestamp, initialisation vector and
+#: signature.
 _FERNET_OVERHEAD = 1 + 8 + 16 + 32
-#: The packet with which ``pgp_sym_encrypt()`` or ``pgp_pub_encrypt()`` begins.
+#: Matches the start of a value from pgcrypto's ``pgp_sym_encrypt()`` or ``pgp_pub_encrypt()``.
 _PGCRYPTO = re.compile(rb"\xc3[\x04\x0c\x0d]\x04|\xc1[\xc0-\xdf].\x03", re.DOTALL)
 
 

@@ -1,4 +1,4 @@
-"""The journal of erasures, which is kept outside the database so that a restore cannot undo it.
+"""The erasure journal: a record outside the database, for repeating erasures after a restore.
 
 Each erased key has one small JSON file, ``erasures/[tenant-<name>/]<key id>.json``, in the storage
 that ``OUTBOX_ENCRYPTION["ERASURE_JOURNAL"]`` names. A file holds no key and no personal value.
@@ -29,7 +29,8 @@ from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import UnknownTenant
 
 _ROOT, _TENANT = "erasures", "tenant-"
-#: A storage adds a suffix to the name if two processes write the same file.
+#: Matches the name of a journal file and captures the key id. A storage adds a suffix to the name
+#: if two processes write the same file.
 _FILE = re.compile(rf"([0-9a-f]{{{crypto.KEY_ID_LENGTH}}})\w*\.json")
 
 
@@ -69,7 +70,7 @@ def _listed(directory: str) -> tuple[list[str], list[str]]:
 
 
 def record(row: SubjectKey) -> None:
-    """Write the entry for an erased key, unless it exists."""
+    """Write the journal file that records this key as erased, unless the file exists."""
     name = f"{_directory(row.tenant)}/{row.id}.json"
     entry = {
         "subject": row.subject,
@@ -84,14 +85,14 @@ def record(row: SubjectKey) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One file of the journal."""
+    """A reference to the file in the erasure journal that records one erased key."""
 
     key_id: str
     tenant: str
     name: str
 
     def read(self) -> SubjectKey:
-        """Return the erased key's row as it was after the erasure. The row is not saved."""
+        """Read the journal file, and return it as an unsaved ``SubjectKey`` that is erased."""
         with _using_storage(f"read {self.name}") as found, found.open(self.name) as file:
             entry = json.loads(file.read())
             subject, erased_at = (
@@ -124,13 +125,16 @@ def entries() -> dict[str, list[Entry]]:
 
 
 def key_ids() -> set[str]:
-    """Return the ids of all keys that the journal names."""
+    """Return the ids of all per-person keys that the journal records as erased."""
     return {entry.key_id for listed in entries().values() for entry in listed}
 
 
 @contextmanager
 def in_tenant_if_known(tenant: str) -> Iterator[None]:
-    """Activate the tenant, or no tenant if it is gone. A shared table may still have its keys."""
+    """Activate the tenant for the block, or no tenant if that tenant no longer exists.
+
+    The keys of a deleted tenant may still be in a shared table.
+    """
     with ExitStack() as stack:
         try:
             stack.enter_context(in_tenant(tenant or None))
@@ -140,10 +144,11 @@ def in_tenant_if_known(tenant: str) -> Iterator[None]:
 
 
 def unapplied() -> tuple[list[Entry], list[Entry]]:
-    """Return the entries whose key still exists, and the entries that the database does not know.
+    """Return the erasures that a database restore has undone, as two lists of journal entries.
 
-    The first kind follows the restore of a backup from before the erasure. The second follows the
-    restore of a backup from before the person was first stored.
+    In the first list, the person's key is back, because the backup is from before the erasure. In
+    the second, the database has no row for the key, because the backup is from before the person
+    was first stored.
     """
     living: list[Entry] = []
     unknown: list[Entry] = []
@@ -163,5 +168,8 @@ def unapplied() -> tuple[list[Entry], list[Entry]]:
 
 
 def unrecorded(using: str, recorded: set[str]) -> list[SubjectKey]:
-    """Return the erased keys of one table that are not among the ``recorded`` key ids."""
+    """Return the erased keys in the database that are missing from the erasure journal.
+
+    ``recorded`` holds the key ids that are in the journal.
+    """
     return [row for row in key_rows(using).filter(wrapped="") if row.id not in recorded]

@@ -7,9 +7,9 @@ topic, so a consumer can be given the key for just one topic. The protected head
 message id (``msg``), the field's JSON pointer (``ptr``, RFC 6901) and the topic (``top``).
 Decryption verifies all three.
 
-If the event type names its subject, the person's key takes the place of the keyring's key, and the
-header has ``"per": "subject"``. A field whose value an erasure has removed holds ``null``, and its
-header has ``"erased": true``.
+If the event type has the ``subject`` option, the person's own key is used instead of the keyring's,
+and the header has ``"per": "subject"``. A field whose value an erasure has removed holds ``null``,
+and its header has ``"erased": true``.
 
 This module does not use Django and performs no I/O.
 """
@@ -59,7 +59,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 _json = json.JSONEncoder().encode
 _read_json = json.JSONDecoder().raw_decode
 _FAILED = "the encrypted field could not be decrypted because it is damaged."
-#: For each verified header parameter: its name in errors, and its argument of ``open_member()``.
+#: ``_WORDS`` names each verified header parameter in error messages. ``_PLACE`` gives the matching
+#: argument of ``open_member()``.
 _WORDS: dict[str, str] = {"top": "topic", "msg": "message", "ptr": "place in its payload"}
 _PLACE = {"top": "topic", "msg": "message_id", "ptr": "pointer"}
 
@@ -102,7 +103,7 @@ def seal_member_for_subject(
     content_key: bytes | None = None,
     nonce: bytes | None = None,
 ) -> str:
-    """Encrypt one field like ``seal_member()``, but with a person's key."""
+    """Encrypt one field of an event payload with a person's own key, and return the JWE string."""
     __traceback_hide__ = True
     header = _header_text(key_id, topic, message_id, pointer, ',"per":"subject"')
     wrapping = derive_uncached(secret, "payload", topic)
@@ -110,14 +111,20 @@ def seal_member_for_subject(
 
 
 def erased_member(*, keyring: Keyring, topic: str, message_id: UUID | str, pointer: str) -> str:
-    """Return an encrypted ``null`` that tells readers that the field's value has been erased."""
+    """Return the JWE string that replaces a payload field whose value has been erased.
+
+    It contains ``null``, and decrypting it raises ``SubjectErased``.
+    """
     key = keyring.primary
     header = _header_text(key.kid, topic, message_id, pointer, ',"erased":true')
     return _seal("null", header, wrapping_key(key, topic), None, None)
 
 
 def member_prefix(kid: str) -> str:
-    """Return the text that every field encrypted with this key starts with, for searching."""
+    """Return the text with which all payload fields encrypted with this key begin.
+
+    Searching stored payloads for it finds the messages that still use the key.
+    """
     start = _header_start(kid).encode()
     # The encoding of an incomplete group of three bytes depends on the bytes that follow.
     return encode_bytes(start[: len(start) // 3 * 3])
@@ -227,7 +234,9 @@ def _unwrap_for_subject(
 def _unwrap(
     wrapped: bytes, header: Mapping[str, Any], keyring: Keyring | None, topic_keys: Sequence[Key]
 ) -> bytes:
-    """Return the field's content key, or raise ``UnknownKey`` if no key can unwrap it.
+    """Decrypt and return the random key with which this payload field's value is encrypted.
+
+    Raise ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed`` if no usable key can decrypt it.
 
     The wrapping key is derived for the topic in the header. A field that was copied from another
     topic is therefore reported as a decryption failure and not as a missing key.
@@ -249,7 +258,8 @@ def _unwrap(
     try:
         raise missing
     finally:
-        # The traceback refers to this frame. With a cycle, the header would stay until a garbage collection.
+        # The traceback refers to this frame. Break that reference cycle, or the header would stay
+        # in memory until the next garbage collection.
         del missing
 
 
@@ -266,7 +276,7 @@ def member_kid(token: str) -> str:
 
 
 def member_subject_key(token: str) -> str | None:
-    """Return the id of the person's key that an encrypted field names, or None if it names none."""
+    """Return the id of the per-person key that encrypted a payload field, or None if none did."""
     with suppress(EncryptionError):
         header = _header(_parts(token)[0])
         return str(header["kid"]) if header.get("per") == "subject" else None
@@ -274,7 +284,7 @@ def member_subject_key(token: str) -> str | None:
 
 
 def is_erased_member(token: str) -> bool:
-    """Return whether the field's header says that ``erased_member()`` created it."""
+    """Return whether an encrypted payload field is only the marker for an erased value."""
     with suppress(EncryptionError):
         return _header(_parts(token)[0]).get("erased") is True
     return False
@@ -292,8 +302,9 @@ def member_place(token: str) -> dict[str, Any] | None:
 
 
 def wrapping_key(key: Key, topic: str) -> bytes:
-    """Derive the key that wraps the content keys of this topic's encrypted fields."""
-    # The topic may come from a header that nothing has authenticated yet.
+    """Derive a topic's key, which encrypts the random key of each encrypted payload field."""
+    # The topic may come from an unauthenticated header, so do not let an overlong one into the
+    # cache.
     make = derive if len(topic) <= _LONGEST_TOPIC else derive_uncached
     return make(key.secret, "payload", topic)
 
@@ -420,7 +431,7 @@ def _header(protected: str) -> dict[str, Any]:
 _TO_STANDARD = bytes.maketrans(b"-_+/=", b"+/!!!")
 _TO_URL = bytes.maketrans(b"+/", b"-_")
 _PADDING = (b"", b"", b"==", b"=")
-#: The allowed last characters, indexed by the text's length modulo 4.
+#: The characters with which canonical base64url can end, indexed by the text's length modulo 4.
 _LAST = ("", "", "AQgw", "AEIMQUYcgkosw048")
 
 

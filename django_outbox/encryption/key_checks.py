@@ -30,7 +30,10 @@ def register() -> None:
 def check_values(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Decrypt a sample of each table in these databases. Runs with ``check --database`` and ``migrate``."""
+    """Check that the keys can decrypt a sample of the stored values in these databases.
+
+    This check runs only with ``check --database`` and ``migrate``.
+    """
     if not databases or conf.settings_problems():
         return []
     try:
@@ -77,7 +80,8 @@ def _check_source(
             yield _not_verified(source, location, "row-level security may hide rows")
         with transaction.atomic(using=alias):
             failed = undecryptable(source, location)
-        # E013 reports keys that the fingerprints show to be missing, but not for each tenant's schema.
+        # The check E013 already reports keys that are missing according to the fingerprints, but it
+        # does not inspect each tenant's schema.
         if failed and location.tenant is None:
             known = fingerprints.keys_are_missing([conf.keyring()], alias)
             failed = [] if known else failed
@@ -87,7 +91,8 @@ def _check_source(
             yield _not_verified(source, location, f"the query raised {type(error).__name__}")
         return
     for each in failed:
-        # The last value under an old key may simply be damaged, which must not stop migrate.
+        # A single failing value under an old key may simply be damaged. That is only a warning, so
+        # that migrate can run.
         if each.is_total and (each.tried > 1 or each.kid == conf.keyring().primary.kid):
             yield checks.Error(str(each), hint=each.HINT, id="django_outbox_encryption.E050")
         else:

@@ -19,7 +19,7 @@ from django_outbox.encryption.survey import Inspectable, locations_of, survey
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """The number of stored values, in one field or other source, whose key is not available.
+    """A count of the stored values in one column or table whose key is not available.
 
     Each database is counted separately. If the unavailable key is a blind index key, the values can
     be decrypted, but lookups miss them.
@@ -41,7 +41,7 @@ class Unreadable:
 
 @dataclass(frozen=True, slots=True)
 class Undecryptable:
-    """A count of sampled values that could not be decrypted with the key whose id they contain."""
+    """A count of the sampled values in one column or table that failed to decrypt with one key."""
 
     HINT: ClassVar[str] = (
         "The keyring lacks the key that encrypted them or has another key under its id, or the values"
@@ -91,8 +91,9 @@ def undecryptable(
 def unreadable(
     source: str, location: Location, counted: Census, rings: Mapping[str, Keyring | None]
 ) -> Iterator[Unreadable]:
-    """Yield an ``Unreadable`` for each key that the counted values need but that is unavailable.
+    """Yield an ``Unreadable`` count for each key that stored values need but that is unavailable.
 
+    ``counted`` holds the number of values for each key id in the column or table named ``source``.
     In ``rings``, None means that the keyring could not be loaded.
     """
     known, using = fingerprints.known_fingerprints(location.alias), str(location)
@@ -105,7 +106,7 @@ def unreadable(
 
 
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:
-    """Count the stored values in ``source`` that still need a key which is unavailable.
+    """Count, by key, the values of a column or table that need a key which is unavailable.
 
     Values that ``outbox_reencrypt`` skips, such as published messages, no longer need their key.
     Counting reads every value, so it is done only if a key with a recorded fingerprint is missing.
@@ -154,21 +155,23 @@ def _exports(ring: Keyring) -> Iterator[Export]:
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """The key ids, states, fingerprints and value counts. It contains no key and no
-    stored value.
+    """The report that ``outbox_keys status`` prints: keys, their usage and any problems.
+
+    It contains no secret key and no stored value.
     """
 
-    #: ring -> kid -> what is known of the key.
+    #: Each key's state, fingerprint and time of first use, by keyring name and key id.
     keys: dict[str, dict[str, dict[str, Any]]]
-    #: topic -> ids of the keys that another service exported for it.
+    #: For each topic of another service, the ids of the keys that were exported for it.
     topic_keys: dict[str, list[str]]
     exports: list[Export]
-    #: source -> database -> counts.
+    #: The numbers of stored values for each key, by column or table and then by database.
     values: dict[str, dict[str, Census]]
     problems: list[str]
     #: The problems that are caused by values whose key is unavailable.
     unreadable: list[Unreadable]
-    #: The erasures that are not yet final in backups.
+    #: The erased persons whose data can still be decrypted from backups, until an old key of the
+    #: keyring ``subjects`` is destroyed.
     pending_erasures: list[PendingErasure] = field(default_factory=list)
 
     def lines(self) -> Iterator[str]:
@@ -203,7 +206,11 @@ class KeyReport:
 def _verified(
     source: Source, location: Location, counted: Census, rings: Mapping[str, Keyring]
 ) -> tuple[list[Unreadable], list[Undecryptable]]:
-    """Return the values that have no usable key, and the other values that failed to decrypt."""
+    """Find the unreadable values of one column or table, and return two lists of counts.
+
+    The first counts values whose key is unavailable. The second counts sampled values that failed
+    to decrypt although their key is available.
+    """
     wanted = {name: rings.get(name) for name in conf.RINGS}
     lost = list(unreadable(source.name, location, counted, wanted))
     kids = set(counted.kids) - {each.kid for each in lost if each.keyring == conf.DEFAULT}

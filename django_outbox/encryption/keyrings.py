@@ -66,7 +66,8 @@ def derive_uncached(root: bytes, *parts: str) -> bytes:
     return HKDF(hashes.SHA256(), KEY_BYTES, salt=b"", info=format_pae(*parts)).derive(root)
 
 
-#: The cache keeps its arguments, so it is only for parts of a bounded length.
+#: ``derive_uncached`` with a cache. The cache keeps the arguments in memory, so pass only parts of
+#: a bounded length.
 derive = lru_cache(maxsize=_CACHED_KEYS)(derive_uncached)
 
 
@@ -94,11 +95,12 @@ def forget_derived_keys() -> None:
 KID_CHARACTERS = "A-Za-z0-9_-"
 KID_LENGTH = 32
 _KID = re.compile(rf"[{KID_CHARACTERS}]{{1,{KID_LENGTH}}}")
-#: What a key begins with if a key management service has wrapped it.
+#: The prefix of a key in a keyring entry that a key management service has wrapped (encrypted).
 WRAPPED = "kms."
 _FINGERPRINT = re.compile(r"[0-9a-f]{16}")
 _QUOTES = frozenset("\"'“”„")
-#: Also a byte order mark that was decoded as Latin-1 or, byte by byte, as ASCII, and DOS's end-of-file mark.
+#: Matches invisible characters that editors add to a key: byte order marks (also if decoded as
+#: Latin-1 or byte by byte), zero-width characters and DOS's end-of-file character.
 _INVISIBLE = re.compile("[\ufeff\u200b-\u200f\u2060\x1a]|\xef\xbb\xbf|\udcef\udcbb\udcbf")
 _URL_ALPHABET = str.maketrans("-_", "+/")
 
@@ -164,14 +166,15 @@ class Keyring:
     primary: Key = field(repr=False)
     #: The keys that decrypt and search: first the primary key, then the retired keys.
     active: tuple[Key, ...] = field(repr=False)
-    #: Receives an unknown key id and returns the latest version of this keyring, which may have it.
+    #: A function that is called with an unknown key id. It returns the latest version of this
+    #: keyring, which may contain that key.
     latest: Callable[[str], Keyring] | None = field(default=None, repr=False)
 
     @classmethod
     def of(cls, name: str, keys: Iterable[Key]) -> Keyring:
         """Create a keyring from these keys.
 
-        :param name: The keyring's name, ``"default"`` or ``"index"``.
+        :param name: The keyring's name: ``"default"``, ``"index"`` or ``"subjects"``.
         :param keys: The keys, of which exactly one must be primary.
         :returns: The keyring.
         :raises KeyringError: With the cause ``no-primary``, ``primaries`` (several primary keys),
@@ -263,7 +266,7 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
     :param text: Entries of the form ``kid:state:key``, separated by commas or whitespace. The key
         is in standard or URL-safe base64. If the state is ``destroyed``, the entry has the key's
         fingerprint instead. Lines that begin with ``#`` are comments.
-    :param name: The keyring's name, ``"default"`` or ``"index"``.
+    :param name: The keyring's name: ``"default"``, ``"index"`` or ``"subjects"``.
     :returns: The keyring.
     :raises KeyringError: If the text is not a valid keyring. The error's ``cause`` is ``empty``,
         ``form``, ``length``, ``no-primary``, ``primaries``, ``same-kid`` or ``same-key``.
@@ -273,7 +276,7 @@ def parse_keyring(text: str, name: str = "default") -> Keyring:
 
 
 def parse_entries(text: str, name: str, key_of: Callable[[str, str, str], Key]) -> Keyring:
-    """Parse a keyring like ``parse_keyring()``, passing each entry's three parts to ``key_of``."""
+    """Parse a keyring from text, calling ``key_of(kid, state, key_text)`` to build each key."""
     __traceback_hide__ = True
     text = without_invisible(text)
     lines = (line for line in text.splitlines() if not line.lstrip().startswith("#"))

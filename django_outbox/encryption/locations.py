@@ -1,4 +1,4 @@
-"""Find the databases and tenants that store a model's rows, and detect rows that are hidden.
+"""Find every database and tenant that stores a model's rows, for scanning encrypted values.
 
 A key may only be destroyed if no value needs it, so a table that cannot be read must never count as
 empty.
@@ -20,7 +20,7 @@ from django_outbox.encryption.tenancy import detected
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """A database, and the tenant that must be active to see the right table in it."""
+    """Where one copy of a table is: a database alias, and the tenant to activate, if any."""
 
     alias: str
     tenant: str | None = None
@@ -34,7 +34,7 @@ class Location:
 
 
 def every_tenant() -> list[str | None]:
-    """Return None, which stands for the data outside of any tenant, and then each tenant's name."""
+    """Return a list of None, which stands for data outside any tenant, and all tenant names."""
     hook = detected()
     return [None] if hook is None else [None, *hook.names()]
 
@@ -67,7 +67,10 @@ def databases_with(model: Any, among: Collection[str] | None = None) -> Iterator
 
 
 def is_configured(alias: str) -> bool:
-    """Return False for an empty entry of ``DATABASES``, which projects with routers use for "default"."""
+    """Return whether this ``DATABASES`` entry is a real database, and not an empty placeholder.
+
+    Projects with routers sometimes leave "default" empty.
+    """
     return bool(connections[alias].settings_dict["ENGINE"] != "django.db.backends.dummy")
 
 
@@ -94,7 +97,7 @@ def is_replica(alias: str) -> bool:
         return False
     with connection.cursor() as cursor:
         cursor.execute(probe)
-        # MariaDB answers by a word from version 12 on.
+        # From version 12 on, MariaDB returns "OFF" or "ON" instead of a number.
         return cursor.fetchone()[0] not in (0, "OFF")
 
 
@@ -175,10 +178,10 @@ def other_schemas(
     seen: Collection[tuple[str, ...]],
     marker: str,
 ) -> Iterator[str]:
-    """Yield the PostgreSQL schemas with another copy of the table that may hold encrypted values.
+    """Yield the PostgreSQL schemas with an unscanned copy of the table that may hold ciphertext.
 
-    ``seen``: the ``table_identity`` of each copy that is scanned anyway.
-    ``marker``: a text that every encrypted value contains.
+    ``seen`` holds the ``table_identity()`` of each copy that is scanned. ``marker`` is a text that
+    every encrypted value contains. A copy that this database user cannot read is always yielded.
     """
     if connections[alias].vendor != "postgresql":
         return

@@ -51,9 +51,10 @@ def masked(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
 
 
 class StoredValue:
-    """The text stored in an encrypted column, not decrypted, and the column's name (``context``).
+    """The ciphertext of an encrypted column, as it is returned when it is not decrypted.
 
-    ``str()`` returns ``••••••``.
+    ``raw`` is the stored text, and ``context`` is the column's permanent name. ``str()`` returns
+    ``••••••``.
     """
 
     __slots__ = ("context", "raw")
@@ -80,7 +81,7 @@ class StoredValue:
 
 
 class VerifiedValue(StoredValue):
-    """A stored text that its creator has already decrypted, so that saving need not do it again."""
+    """Ciphertext that is known to be decryptable, so that it is saved without another check."""
 
     __slots__ = ()
 
@@ -89,14 +90,15 @@ class Undecryptable(StoredValue, Promise):
     """A placeholder for a value that could not be decrypted, used with ``ON_ERROR="sentinel"``.
 
     The attribute ``reason`` says why decryption failed. If you save the placeholder to the same
-    field of any row, the original ciphertext is written. The placeholder is false, so that an
+    field of any row, the original ciphertext is written. The placeholder is falsy, so that an
     unreadable boolean is never taken for True. ``str()`` and Django's JSON encoder convert it to
     the mask ``••••••``.
     """
 
     __slots__ = ("reason",)
 
-    #: Whether it has been used as text or as a truth value, so that something may be derived from it.
+    #: Whether code has used this placeholder as text or as a truth value. If so, a value that
+    #: replaces it may have been computed from it, and is not saved.
     was_used = False
 
     def __bool__(self) -> bool:
@@ -212,7 +214,10 @@ class MaskingField(_FormField):
     _unchanged_value: Any = None
 
     def get_bound_field(self, form: Any, field_name: str) -> Any:
-        """Switch to the mask widget if needed. Django calls this before rendering or cleaning."""
+        """Return the bound field, after adapting the widget if the value is unreadable or erased.
+
+        Django calls this before it renders or cleans the field.
+        """
         # Do not use get_initial_for_field(), because it removes microseconds.
         initial = form.initial.get(field_name, self.initial)
         instance = getattr(form, "instance", None)
@@ -272,14 +277,17 @@ class MaskingField(_FormField):
 
 
 def _is_blank(data: Any) -> bool:
-    """Return whether a widget sent what it shows for None. A JSON field shows ``null``."""
+    """Return whether submitted form data is empty, an unchecked box, or JSON's ``null``."""
     if isinstance(data, list):  # A widget with several inputs.
         return all(map(_is_blank, data))
     return data is False or data in (None, "", "null")
 
 
 def masking(field: Any) -> Any:
-    """Add ``MaskingField`` to the form field's class and return the field, which may be None."""
+    """Make a form field show ``••••••`` for an unreadable value, and keep that value on saving.
+
+    The field is changed in place and returned. None is returned unchanged.
+    """
     if field is not None:
         field.__class__ = _masking_class(field.__class__)
     return field

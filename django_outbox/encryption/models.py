@@ -6,7 +6,7 @@ from django.db import models
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
-#: Django skips these tables on a database without this feature. That is MongoDB, where
+#: Django creates these tables only on databases with this feature, which excludes MongoDB. There,
 #: ``django_outbox.mongodb`` creates the collections instead.
 DATABASE_FEATURES = ("supports_expression_defaults",)
 
@@ -41,7 +41,10 @@ class KeyFingerprint(models.Model):
 
 
 class ExportedKey(models.Model):
-    """A record that a topic's key was exported to a service, which will need the next key too."""
+    """A record that a topic's key was exported to another service.
+
+    After a key rotation, ``outbox_keys status`` uses it to show which services lack the new key.
+    """
 
     id = models.BigAutoField(primary_key=True)
     topic = models.CharField(_("topic"), max_length=255)
@@ -65,10 +68,10 @@ class ExportedKey(models.Model):
 
 
 class SubjectKey(models.Model):
-    """One person's key, encrypted with the keyring ``subjects``. The docs call that *wrapped*.
+    """The key that encrypts one person's data. It is stored encrypted, in the field ``wrapped``.
 
-    Erasing the person empties ``wrapped``. The row is never deleted, because a missing row means
-    that a key is lost, not that a person was erased.
+    The keyring ``subjects`` encrypts it. Erasing the person empties ``wrapped``. The row is never
+    deleted, because a missing row means that a key is lost, not that a person was erased.
     """
 
     id = models.CharField(_("key id"), primary_key=True, max_length=32)
@@ -79,8 +82,8 @@ class SubjectKey(models.Model):
     # A person who comes back after an erasure gets another row, with the next number.
     generation = models.PositiveIntegerField(_("generation"), default=0)
     wrapped = models.CharField(_("wrapped key"), max_length=255, blank=True)
-    # The ids of the keyring's keys that have wrapped this key and may still open it in a backup,
-    # separated by spaces.
+    # The ids, separated by spaces, of the keys in the keyring "subjects" that have encrypted this
+    # key and may still decrypt it in a backup.
     wrapped_by = models.TextField(_("wrapped by"), blank=True)
     erased_at = models.DateTimeField(_("erased at"), null=True, blank=True)
 

@@ -65,7 +65,7 @@ _VERSIONS: dict[str, Normaliser] = {
 }
 _FOLDING = frozenset({"casefold@1", "email@1", "turkish_casefold@1"})
 
-#: The names that exist, without their versions.
+#: The names of all normalisers, without their versions.
 NAMES = tuple(sorted({name.partition("@")[0] for name in _VERSIONS}))
 
 
@@ -87,7 +87,7 @@ def folds_case(names: tuple[str, ...]) -> bool:
 
 
 def normalise(value: str, names: Iterable[str]) -> str:
-    """Apply the named normalisers in order. Raises ``LookupError`` for an unknown name."""
+    """Apply the named normalisers in order, or raise ``LookupError`` for an unknown name."""
     __traceback_hide__ = True
     for rule in _rules(tuple(names)):
         value = rule(value)

@@ -16,7 +16,10 @@ from django_outbox.encryption.queries import orders_by_encrypted
 
 
 def install() -> None:
-    """Patch the admin, Django REST framework and django-filter when the project imports them."""
+    """Make the admin, DRF and django-filter ignore a request to sort by an encrypted field.
+
+    Each of them is patched when the project imports it.
+    """
     compat.when_imported(
         "django.contrib.admin.views.main",
         lambda module: compat.wrap(module.ChangeList, "get_ordering_field", _admin_ordering_field),

@@ -56,10 +56,11 @@ def refuse_mask(value: object) -> None:
 
 
 def replacing(old: object, new: Any) -> Any:
-    """Return ``new``, wrapped in ``SavedMask`` if it contains ``••••••`` but is safe to save.
+    """Mark a new value that contains ``••••••`` as safe to save, if it is a real value.
 
     Real values such as ``••••••1234`` contain the same characters as the placeholder for an
-    unreadable value. They are accepted if the old value is empty or is a ``SavedMask`` too.
+    unreadable value. ``new`` is returned as a ``SavedMask`` if ``old`` is empty or is a
+    ``SavedMask`` too. Otherwise it is returned unchanged.
     """
     if has_mask(new) and (isinstance(old, SavedMask) or (old in (None, "") and new != MASK)):
         return SavedMask(new)
@@ -67,7 +68,11 @@ def replacing(old: object, new: Any) -> Any:
 
 
 class EncryptedAttribute(DeferredAttribute):
-    """The descriptor of an encrypted field, which tracks assignments over an unreadable value."""
+    """The model attribute of an encrypted field, which guards unreadable values.
+
+    It records when code uses the placeholder of an unreadable value and then assigns a new value,
+    so that saving can refuse a value that may have been computed from the placeholder.
+    """
 
     def __set__(self, instance: Model, value: Any) -> None:
         __traceback_hide__ = True

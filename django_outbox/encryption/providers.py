@@ -43,7 +43,7 @@ class KeyProvider(Protocol):
     local: bool
 
     def load(self, name: str) -> Keyring:
-        """Return the keyring with this name, which is ``"default"`` or ``"index"``."""
+        """Return the keyring with this name: ``"default"``, ``"index"`` or ``"subjects"``."""
         ...
 
 
@@ -57,7 +57,7 @@ class TopicKeyProvider(Protocol):
     local: bool
 
     def load_topic(self, topic: str) -> Sequence[Key]:
-        """Return the topic's keys, by passing the exported text to ``parse_jwks()``."""
+        """Return the keys that were exported for the topic, for example from ``parse_jwks()``."""
         ...
 
 

@@ -74,7 +74,7 @@ _LONGEST_CACHED_PATH = 255
 
 def encrypted_field_at(model: Any, name: str) -> Any:
     """Return the encrypted field that a lookup path refers to, or None."""
-    # The path may come from a request, as in ?ordering=, and the cache would keep it.
+    # The path may come from a request, as in ?ordering=, so do not let a long one into the cache.
     field_at = _cached_field_at if len(name) <= _LONGEST_CACHED_PATH else compat.field_at
     field = field_at(model, name)
     return field if hasattr(field, "is_encrypted") else None
@@ -152,7 +152,9 @@ def _named_fields(query: Query, item: Any) -> Iterator[Any]:
 
 
 def _selected_without_pk(query: Query, expressions: Iterable[Any]) -> Iterator[str]:
-    """Yield the labels of encrypted fields that are selected without their row's primary key.
+    """Yield the names of encrypted fields that would make DISTINCT or GROUP BY give wrong rows.
+
+    These are the fields that are selected without the primary key of their row.
 
     If the primary key or a foreign key to it is selected too, the query compares whole rows, which
     gives the right result.
@@ -329,7 +331,8 @@ def expression_to_save(field: Any, expression: Any) -> Any:
             expression.output_field = field
         case Coalesce() | ExpressionWrapper():
             sources = expression.get_source_expressions()
-            # map() has no frame of its own, whose variables an exception page would show.
+            # Use map() instead of a comprehension, whose stack frame would show the values on an
+            # exception page.
             saved = list(map(expression_to_save, repeat(field, len(sources)), sources))
             expression.set_source_expressions(saved)
             expression.output_field = field

@@ -26,18 +26,20 @@ logger = logging.getLogger("django_outbox.encryption")
 
 Keys = TypeVar("Keys")
 
-#: Seconds for which a provider is left alone after it failed, or after it lacked a key id.
+#: The seconds to wait before asking a key provider again, after it failed or did not have a
+#: requested key id.
 ASK_AGAIN_AFTER = 5.0
-#: How many different unknown key ids can each cause a reload within that time.
+#: The maximum number of reloads that unknown key ids can cause within ``ASK_AGAIN_AFTER`` seconds.
 _UNKNOWN_KIDS = 3
-#: Seconds for which a caller waits for a reload in a thread, if it lacks a key.
+#: The seconds for which a caller that needs an unknown key waits for a background reload.
 _WAIT_FOR_KEY = 10.0
-#: The same if the caller's keys may only be outdated, or if the provider failed last time.
+#: The seconds for which a caller waits for a background reload if its keys are merely old, or if
+#: the provider failed last time.
 _WAIT_BRIEFLY = 0.5
 
 
 class LoadedKeys(Generic[Keys]):
-    """The current keys of one keyring or topic. All methods are thread-safe.
+    """A thread-safe cache of one keyring's or topic's keys, which reloads them periodically.
 
     :param name: The name of the keyring or topic, for the log.
     :param load: Returns the keys from their provider. It receives the keys in use, or None, and
@@ -71,14 +73,17 @@ class LoadedKeys(Generic[Keys]):
         _instances.add(self)
 
     def forget_threads(self) -> None:
-        """Create new locks, because a forked child has none of the threads that held the old ones."""
+        """Reset the locks and any running reload, because threads do not survive a fork."""
         self._lock = threading.RLock()
         self._asking = threading.RLock()
         #: While a reload is running, the event that it sets when it ends.
         self._reloading: threading.Event | None = None
 
     def current(self) -> Keys:
-        """Return the keys. Only the first load can raise; a failed reload keeps the old keys."""
+        """Return the cached keys, loading them on first use and reloading them when that is due.
+
+        Only the first load can raise an error. If a reload fails, the old keys stay in use.
+        """
         keys = self.keys
         if keys is None:
             return self._first()
@@ -114,7 +119,7 @@ class LoadedKeys(Generic[Keys]):
         return self.keys or keys
 
     def replace(self, keys: Keys) -> None:
-        """Use these keys until the next reload."""
+        """Replace the cached keys, and restart the reload interval."""
         self._due, self._failure = monotonic() + self._interval, None
         self.keys = keys
 

@@ -61,7 +61,7 @@ def _extend(serializers: Any) -> None:
 
 
 def _represent(original: Any, field: Any, *args: Any, **kwargs: Any) -> Any:
-    """Show the mask in place of an unreadable value and null for an erased one, in any field."""
+    """Serialise an unreadable value as ``••••••`` and an erased one as null, in any DRF field."""
     __traceback_hide__ = True
     if args and isinstance(args[0], Erased):
         return None
@@ -88,7 +88,7 @@ def _is_erased(field: Any) -> bool:
 
 
 def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
-    """Report a value for an erased person as a validation error of its field."""
+    """Deserialise as DRF does, and raise a validation error for values of an erased person."""
     __traceback_hide__ = True
     values = original(serializer, data)
     model, instance = serializer.Meta.model, _instance_of(serializer)
@@ -144,7 +144,7 @@ class _Unique:
         rule = self.rule
         if is_duplicate(rule, _instance_of(serializer) or rule.model(), values):
             error = rule.error(rule.encrypted[0])
-            # The framework formats the message again.
+            # Pass the finished text, because DRF would otherwise format the message again.
             raise ValidationError(error.messages[0], code=error.code)
 
     def __repr__(self) -> str:
@@ -152,7 +152,7 @@ class _Unique:
 
 
 class _UniqueTogether(_Unique):
-    """A validator for a blind index and other fields together, like ``UniqueTogetherValidator``."""
+    """A DRF validator for a unique constraint on a blind index together with other fields."""
 
     def __call__(self, value: Any, field: Any) -> None:
         __traceback_hide__ = True

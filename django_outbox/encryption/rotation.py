@@ -67,17 +67,18 @@ class Census:
 
     kids: Mapping[str, int] = field(default_factory=dict)
     index_kids: Mapping[str, int] = field(default_factory=dict)
-    #: Values that are plaintext, or are too damaged to contain a key id.
+    #: The number of values that are plaintext, or are too damaged to contain a key id.
     keyless: int = 0
-    #: Encrypted values that lack the tag for the source's blind index.
+    #: The number of encrypted values that should have a blind index tag but have none.
     untagged: int = 0
-    #: Persons' keys, by the id of the key in the keyring ``subjects`` that wraps them.
+    #: The number of per-person keys, by the id of the key in the keyring ``subjects`` that encrypts
+    #: them.
     wrapping_kids: Mapping[str, int] = field(default_factory=dict)
-    #: Values that are encrypted with a person's key.
+    #: The number of values that are encrypted with a person's own key.
     per_subject: int = 0
 
     def of_ring(self, name: str) -> Mapping[str, int]:
-        """Return the counts for the keys of one keyring."""
+        """Return the number of stored values for each key id of the named keyring."""
         by_ring = {conf.INDEX: self.index_kids, conf.SUBJECTS: self.wrapping_kids}
         return by_ring.get(name, self.kids)
 
@@ -96,7 +97,7 @@ class UnchangedRow:
     reason: str
 
 
-#: A public alias, which custom sources import.
+#: The public name of ``UnchangedRow``, which custom ``Source`` classes import.
 Failure = UnchangedRow
 
 
@@ -109,8 +110,8 @@ class Step:
 
     after: Any
     changed: int = 0
-    #: Values that another process changed between the read and the write. The next pass retries
-    #: them.
+    #: The number of values that were skipped because another process changed them between the read
+    #: and the write. The next pass retries them.
     raced: int = 0
     failures: tuple[UnchangedRow, ...] = ()
 
@@ -119,7 +120,8 @@ class Step:
 class Task:
     """The options for re-encrypting one field or other ``Source``.
 
-    If ``index`` is true, blind index tags are recomputed too.
+    If ``index`` is true, blind index tags are recomputed too. ``limit`` is the number of rows in a
+    batch, and ``pause`` is the time to wait between batches.
     """
 
     using: str = "default"
@@ -173,7 +175,8 @@ class Source(Protocol):
 
 
 _registered: dict[str, Source] = {}
-#: Functions that return the sources for other columns. ``subject_rotation`` has one.
+#: Functions that return additional ``Source`` objects. ``subject_rotation`` adds one for the fields
+#: that use per-person keys.
 source_finders: set[Callable[[], Iterable[Source]]] = set()
 
 
@@ -188,20 +191,24 @@ def register_source(source: Source) -> None:
 
 
 def sources() -> list[Source]:
-    """Return a source for each encrypted field, sorted by name, and the registered sources."""
+    """Return everything that holds encrypted values, as ``Source`` objects for key rotation.
+
+    The model fields come first, sorted by name, and then the objects from ``register_source()``.
+    """
     columns: list[Source] = [FieldSource(f) for f in encrypted_fields() if f.subject is None]
     columns += (source for find in source_finders for source in find())
     return [*sorted(columns, key=lambda source: source.name), *_registered.values()]
 
 
 def is_on(source: Source, alias: str) -> bool:
-    """Return whether this database holds values of the source and is not a replica."""
+    """Return whether this database, not being a replica, holds the source's encrypted values."""
     return any(database_identity(using) == database_identity(alias) for using in source.databases())
 
 
 # Re-encrypt a source.
 
-#: Ends a run that concurrent writes would keep going.
+#: The maximum number of passes over a table. Without a limit, concurrent writes could keep
+#: re-encryption running forever.
 _MAX_PASSES = 10
 
 
@@ -278,13 +285,13 @@ def destroy(
 ) -> Key:
     """Mark a key as destroyed, and return the entry that replaces it in the keyring.
 
-    Processes with an older keyring may still encrypt with the key. This function therefore marks
-    the key, waits until every process has noticed, and counts the key's values again. An operator
-    must then remove the key from the keyring. The fingerprint is kept, to detect if the key
-    returns.
+    Processes with an older keyring may still encrypt with the key. This function therefore records
+    in the database that the key is destroyed, waits until every process has noticed, and counts the
+    key's values again. An operator must then remove the key from the keyring. The fingerprint is
+    kept, to detect if the key returns.
 
-    If the function raises or is interrupted, it removes the mark. If the process is killed, the key
-    can still decrypt but not encrypt, until another run finishes or removes the mark.
+    If the function raises or is interrupted, it undoes that record. If the process is killed, the
+    key can still decrypt but not encrypt, until another run finishes or undoes the record.
 
     :param ring_name: The name of the keyring.
     :param kid: The id of the key.
@@ -350,12 +357,13 @@ def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
 _TRIES = 6
 #: The number of rows to sample from each end of a table when a full scan would take too long.
 _SAMPLE = 500
-#: Stands for the id of any person's key in counts. No key of a keyring can have this id.
+#: The placeholder key id under which all values with per-person keys are counted. No key of a
+#: keyring can have this id.
 _OF_A_PERSON = "(of a person)"
 
 
 class FieldSource:
-    """The ``Source`` for the values of one encrypted model field."""
+    """Counts and re-encrypts the stored values of one encrypted model field, for key rotation."""
 
     def __init__(self, field: EncryptedField) -> None:
         self.field = field
@@ -405,7 +413,7 @@ class FieldSource:
         return sum(not self._is_current_when_opened(raw, task) for raw in self.stored(task.using))
 
     def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the next batch."""
+        """Re-encrypt the next batch of rows after the primary key ``after``; return the result."""
         __traceback_hide__ = True
         rows = self._rows(task.using)
         if not self._has_to_open(task):
@@ -520,7 +528,10 @@ class FieldSource:
         return rows.exclude(Exact(self._stored, Value(crypto.ERASED)))
 
     def _names_primary_keys(self, task: Task) -> Q:
-        """Return a condition that matches values which already use each keyring's primary key."""
+        """Return a filter for the rows that already use the current (primary) encryption key.
+
+        If ``task.index`` is true, their blind index tag must use the current index key too.
+        """
         current = _token_starts_with(self._stored, crypto.header(keyring().primary.kid))
         if not task.index:
             return current
@@ -558,10 +569,10 @@ class FieldSource:
         return seal(plaintext, key, context, tag)
 
     def _write(self, changes: list[Change], using: str) -> tuple[int, list[UnchangedRow]]:
-        """Write the re-encrypted values, and return a count and a list of the rows not written.
+        """Write the re-encrypted values, and return ``(skipped count, rejected rows)``.
 
-        The count is the number of rows that someone else changed in the meantime. The list has the
-        rows that violate a unique constraint.
+        A row is skipped if someone else changed it in the meantime, and rejected if its new blind
+        index tag violates a unique constraint.
         """
         __traceback_hide__ = True
         for attempt in range(1, _TRIES + 1):
@@ -569,7 +580,8 @@ class FieldSource:
                 with transaction.atomic(using=using):
                     return len(changes) - self._update(changes, using), []
             except IntegrityError:
-                # A tag collided. Bisecting the batch finds the row.
+                # A new blind index tag violates a unique constraint. Split the batch in half to
+                # find the row.
                 if len(changes) == 1:
                     reason = "another row has the same value, and it must be unique."
                     return 0, [UnchangedRow(changes[0].pk, reason)]
@@ -623,7 +635,10 @@ def _token_starts_with(stored: Any, prefix: str) -> Q:
 
 
 def kid_and_dot(stored: Any) -> Any:
-    """Return an expression for ``<kid>.``, which is empty if the text is not encrypted."""
+    """Return a SQL expression that extracts the key id, plus a dot, from a stored value.
+
+    The result is empty if the text is not encrypted, and ``_OF_A_PERSON`` for a per-person key.
+    """
     rest = Substr(stored, _bar(stored) + (len(crypto.PREFIX) + 1), KID_LENGTH + 1)
     kid = Substr(rest, 1, StrIndex(rest, Value(".")))
     return Case(
@@ -634,6 +649,9 @@ def kid_and_dot(stored: Any) -> Any:
 
 
 def _index_kid_and_colon(stored: Any) -> Any:
-    """Return an expression for ``<index kid>:``, which is empty if the text has no tag."""
+    """Return a SQL expression that extracts the index key id, plus a colon, from a stored value.
+
+    The result is empty if the value has no blind index tag.
+    """
     tag = Substr(stored, 1, _bar(stored))
     return Substr(stored, 1, StrIndex(tag, Value(":")))

@@ -1,4 +1,4 @@
-"""System checks for fields that name a subject, and for the journal of erasures."""
+"""System checks for fields with the ``subject`` option, and for the erasure journal."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _message(number: str, text: str, hint: str, about: Any = None) -> CheckMessa
 
 
 def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check each field's ``subject`` argument, and the settings that subjects need."""
+    """Check each field's ``subject`` option, and the settings that per-person keys need."""
     found = [message for field in subject_fields() for message in _check_field(field)]
     if conf.settings_problems() or not declared_kinds():
         return found
@@ -82,7 +82,10 @@ def _check_field(field: Any) -> Iterator[CheckMessage]:
 def check_journal(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Compare the journal with the database. Runs with ``check --database`` and ``migrate``."""
+    """Report erasures that a restore has undone, or that are missing from the erasure journal.
+
+    This check runs only with ``check --database`` and ``migrate``.
+    """
     if not databases or conf.settings_problems() or not conf.encryption_settings().erasure_journal:
         return []
     if database_identity(subject_keys.keys_alias()) not in map(database_identity, databases):

@@ -33,9 +33,10 @@ if TYPE_CHECKING:
 class _Owner(Enum):
     #: The value belongs to the person.
     PERSON = auto()
-    #: The value is encrypted with the person's key, but its row names somebody else.
+    #: The value is encrypted with the person's key, but its row now has another person's id.
     OTHER = auto()
-    #: The row has the person's id, but tenants share the table and the value names no tenant.
+    #: The row has the person's id, but tenants share the table and nothing shows to which tenant
+    #: the value belongs.
     UNKNOWN = auto()
 
 
@@ -46,7 +47,7 @@ class _Value(NamedTuple):
 
 
 def subject_fields() -> list[Any]:
-    """Return every encrypted field of the project that names a subject."""
+    """Return every encrypted field in the project that has the ``subject`` option."""
     return [each for each in encrypted_fields() if each.subject is not None]
 
 
@@ -57,17 +58,24 @@ def may_be_of_other_tenant(model: type[Model]) -> bool:
 
 
 def named_subject(field: Any, identifier: Any) -> Subject | None:
-    """Return the subject that a stored id names, or None if it is empty or invalid."""
+    """Convert a person's id from the field's row to a ``Subject``, or None if empty or invalid."""
     with suppress(InvalidSubject):
         return subject_named(field, identifier)
     return None
 
 
 class Columns:
-    """The columns of all fields that name a subject, including those of history tables."""
+    """Erases and exports a person's values in all model fields with the ``subject`` option.
+
+    This includes the copies of those fields in history tables.
+    """
 
     def erase(self, person: Person, report: Erasure) -> None:
-        """Replace the person's values with ``ob1.x``, which also removes their blind index tags."""
+        """Overwrite the person's values with the marker for erased values, and update the report.
+
+        This also removes their blind index tags. Raise ``ErasureRefused`` if another person's row
+        is encrypted with this person's key.
+        """
         for field in _fields_for(person):
             label, by_owner = label_of(field), defaultdict[_Owner, list[Any]](list)
             for value in _values(field, person):
@@ -150,7 +158,10 @@ def _values(field: Any, person: Person) -> Iterator[_Value]:
 
 
 def _spellings(column: Any, subject: Subject) -> list[Any]:
-    """Return the values of the column that name this subject. A UUID has several spellings."""
+    """Return the forms in which the column may store this person's id, to search for them.
+
+    For example, a UUID may be in upper or lower case, with or without hyphens.
+    """
     bare = subject.id.replace("-", "")
     values = []
     for text in {subject.id, subject.id.upper(), bare, bare.upper()}:

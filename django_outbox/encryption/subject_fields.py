@@ -1,8 +1,8 @@
-"""Give a field that names a subject the person's key, when it writes and when it reads.
+"""Supply the person's key when a field with the ``subject`` option is saved or loaded.
 
 Django passes a value to a field without its row. For writing, the value is therefore wrapped in
-``Owned`` together with its instance. For reading, the query appends the wrapped key to the stored
-text, so that both come from one statement and one snapshot.
+``Owned`` together with its instance. For reading, the query appends the person's encrypted key to
+the stored text, so that both come from one statement and one snapshot.
 """
 
 from __future__ import annotations
@@ -29,12 +29,15 @@ from django_outbox.encryption.tenancy import detected
 
 
 def subject_column(field: Any) -> Any:
-    """Return the model field that holds the id of this encrypted field's subject."""
+    """Return the model field with the id of the person to whom this encrypted field belongs."""
     return field.model._meta.get_field(field.subject[1])
 
 
 def subject_named(field: Any, identifier: Any) -> Subject | None:
-    """Return the subject that a value of the subject's column names, or None if it is empty."""
+    """Convert a person's id from the field's row to a ``Subject``, or None if the id is empty.
+
+    Raise ``InvalidSubject`` if the id is invalid.
+    """
     if identifier is None or identifier == "":
         return None
     try:
@@ -45,12 +48,12 @@ def subject_named(field: Any, identifier: Any) -> Subject | None:
 
 
 def subject_of(field: Any, instance: Model) -> Subject | None:
-    """Return the person whom the field's value belongs to, or None if the instance names nobody."""
+    """Return the person who owns this field's value in the instance, or None if no id is set."""
     return subject_named(field, getattr(instance, subject_column(field).attname))
 
 
 def subject_fields_of(model: type[Model]) -> list[Any]:
-    """Return the model's encrypted fields that name a subject."""
+    """Return the model's encrypted fields that have the ``subject`` option."""
     return [each for each in model._meta.concrete_fields if _names_subject(each)]
 
 
@@ -64,7 +67,10 @@ def is_empty(value: Any) -> bool:
 
 
 def needs_key(value: Any) -> bool:
-    """Return whether saving the value encrypts it."""
+    """Return whether the value is plaintext that must be encrypted when it is saved.
+
+    None, ciphertext, ``Erased`` and query expressions are not.
+    """
     return not (
         value is None
         or isinstance(value, StoredValue | Erased)
@@ -76,7 +82,7 @@ def needs_key(value: Any) -> bool:
 
 
 class Owned:
-    """A value on its way to the database, with the instance that says whom it belongs to."""
+    """A value being saved, paired with its model instance so that its person's key can be found."""
 
     __slots__ = ("instance", "value")
 
@@ -86,14 +92,17 @@ class Owned:
 
 
 class _Write:
-    """One call of ``save()``, ``bulk_create()`` or ``bulk_update()``, and the keys that it uses."""
+    """A cache of per-person keys for one ``save()``, ``bulk_create()`` or ``bulk_update()``."""
 
     def __init__(self, fields: Sequence[Any], instances: Sequence[Model], *, raw: bool) -> None:
         self.fields, self.instances, self.raw = fields, instances, raw
         self._secrets: dict[tuple[str, str, Subject], SubjectSecret | None] = {}
 
     def secret(self, subject: Subject, using: str) -> SubjectSecret | None:
-        """Return the person's key. The first call fetches the keys for all instances."""
+        """Return the person's key, or None if they are erased. A missing key is created.
+
+        The first call fetches the keys for all instances that are being saved.
+        """
         __traceback_hide__ = True
         tenant = subject_keys.active_tenant()
         if (using, tenant, subject) not in self._secrets:
@@ -139,7 +148,11 @@ def secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | None
 
 
 def raw_owner(field: Any, value: Any) -> Model | None:
-    """Return the instance of a raw save, as in ``loaddata``, which does not call ``pre_save()``."""
+    """Return the model instance that this value belongs to during a raw save, or else None.
+
+    A raw save, as in ``loaddata``, skips the field's ``pre_save()``, which normally supplies the
+    instance.
+    """
     write = _write.get()
     if write is None or not write.raw or field not in write.fields:
         return None
@@ -173,9 +186,10 @@ _unverified: ContextVar[dict[str, tuple[Any, str]] | None] = ContextVar(
 
 @contextmanager
 def keys_may_follow(using: str) -> Iterator[None]:
-    """Accept stored values whose person's key is missing, and verify them at the end of the block.
+    """Postpone until the end of the block the check that saved ciphertext can be decrypted.
 
-    A fixture may list a row before the key that decrypts it.
+    This applies only to values whose per-person key is not in the database yet, because a fixture
+    may list a row before the key that decrypts it.
     """
     __traceback_hide__ = True
     unverified: dict[str, tuple[Any, str]] = {}
@@ -189,7 +203,10 @@ def keys_may_follow(using: str) -> Iterator[None]:
 
 
 def verify_later(field: Any, raw: str) -> bool:
-    """Note a value whose person's key is missing. Return False outside ``keys_may_follow()``."""
+    """Queue a value whose per-person key is missing, for ``keys_may_follow()`` to verify later.
+
+    Return whether it was queued, which is possible only inside such a block.
+    """
     unverified, key_id = _unverified.get(), crypto.subject_key_id(raw)
     if unverified is None or key_id is None:
         return False
@@ -198,7 +215,11 @@ def verify_later(field: Any, raw: str) -> bool:
 
 
 def install() -> None:
-    """Extend Django's methods that write rows. This runs when the first field names a subject."""
+    """Patch ``save()`` and the bulk methods so that fields can find each row's per-person key.
+
+    This runs when a field with the ``subject`` option is created. It also makes the admin show
+    erased values.
+    """
     compat.wrap(Model, "save_base", _save_base)
     compat.wrap(QuerySet, "bulk_create", _bulk_create)
     compat.wrap(QuerySet, "bulk_update", _bulk_update)
@@ -250,7 +271,7 @@ def _bulk_update(
 
 # Reading.
 
-#: Separates the stored text from the wrapped key in the result of a query.
+#: Separates the stored value from the person's encrypted key, which a query appends to it.
 _SEPARATOR = "#ob1#"
 _KEY_ID = {
     "postgresql": "SUBSTR({value}, STRPOS({value}, '{prefix}') + {skip}, {length})",
@@ -261,7 +282,10 @@ _KEY_ID = {
 
 
 def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[str, Any]:
-    """Return SQL that selects a stored value, followed by the wrapped key that the value names."""
+    """Extend a column's SQL so that it returns the stored value and the person's encrypted key.
+
+    The two are joined into one string, which ``split_selected()`` splits again.
+    """
     template = _KEY_ID.get(connection.vendor)
     if template is None:
         return sql, params
@@ -280,7 +304,10 @@ def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[s
 
 
 def split_selected(selected: str) -> tuple[str, str | None]:
-    """Return the stored text and the wrapped key, which is None if the query did not select it."""
+    """Split a query's result into the stored value and the person's encrypted key.
+
+    The key is None if the query did not append one.
+    """
     stored, separator, wrapped = selected.rpartition(_SEPARATOR)
     return (stored, wrapped) if separator and crypto.SUBJECT_PREFIX in stored else (selected, None)
 
@@ -290,7 +317,7 @@ def _extend_admin(module: Any) -> None:
 
 
 def _lookup_field(original: Any, *args: Any, **kwargs: Any) -> Any:
-    """Give the admin a text for an erased value, because it would fail on one in a boolean column."""
+    """Make the admin show "(erased)" for an erased value. A boolean column would fail on it."""
     __traceback_hide__ = True
     field, attribute, value = original(*args, **kwargs)
     return (None, None, _("(erased)")) if isinstance(value, Erased) else (field, attribute, value)

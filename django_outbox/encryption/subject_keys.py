@@ -1,4 +1,4 @@
-"""Create and look up persons' keys, which the table of ``SubjectKey`` holds.
+"""Create and look up the per-person encryption keys, which are stored as ``SubjectKey`` rows.
 
 A key is kept in memory only for one operation, such as a ``save()``. A longer cache would keep
 decrypting after an erasure, and could encrypt with a key whose row has been rolled back.
@@ -56,7 +56,7 @@ def active_tenant() -> str:
 
 
 def is_configured() -> bool:
-    """Return whether the project has the keyring that persons' keys need."""
+    """Return whether the keyring ``subjects``, which per-person keys need, is configured."""
     return conf.SUBJECTS in conf.encryption_settings().providers
 
 
@@ -67,7 +67,7 @@ def in_chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
-    """Return an unsaved row, without a key, for a person of the active tenant."""
+    """Return an unsaved ``SubjectKey``, with no key in it yet, for a person of the active tenant."""
     tenant = active_tenant()
     return SubjectKey(
         id=os.urandom(crypto.KEY_ID_LENGTH // 2).hex(),
@@ -79,7 +79,7 @@ def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
 
 
 def with_new_key(row: SubjectKey, using: str) -> SubjectKey:
-    """Give an unsaved row a new random key, and return the row."""
+    """Generate a random key, store it encrypted in an unsaved ``SubjectKey``, and return that."""
     __traceback_hide__ = True
     key = verify_for_writing(conf.keyring(conf.SUBJECTS), using)
     row.wrapped, row.wrapped_by = wrap(os.urandom(KEY_BYTES), row, key), key.kid
@@ -87,20 +87,21 @@ def with_new_key(row: SubjectKey, using: str) -> SubjectKey:
 
 
 def wrap(secret: bytes, row: SubjectKey, key: Key) -> str:
-    """Encrypt a person's key for storing it in this row."""
+    """Encrypt a person's key with a key of the keyring ``subjects``, for storing in this row."""
     __traceback_hide__ = True
     return crypto.seal(secret, key, WRAPPING_CONTEXT, f"{row.id}:{row.digest}")
 
 
 # Reading.
 
-#: The key that was unwrapped last, with its wrapped text. It serves the other columns of the same
-#: row. After an erasure the database no longer returns that text, so the entry is never used again.
+#: A cache of the per-person key that was decrypted last, with its encrypted text, so that the other
+#: columns of the same row can reuse it. After an erasure the database no longer returns that text,
+#: so the entry is never used again.
 _last: list[tuple[str, Keyring, SubjectSecret] | None] = [None]
 
 
 def forget_last_key() -> None:
-    """Drop the one key that this process remembers."""
+    """Clear the cache of the most recently decrypted per-person key."""
     _last[0] = None
 
 
@@ -108,9 +109,9 @@ conf.on_change.append(forget_last_key)
 
 
 def unwrap(wrapped: str) -> SubjectSecret:
-    """Decrypt a person's key, or raise ``SubjectErased`` if the wrapped text is empty.
+    """Decrypt a person's key from its stored form, or raise ``SubjectErased`` if that is empty.
 
-    The id of the result comes from the wrapped text. If that was copied from another row, the key
+    The key's id is taken from the stored text too. If the text was copied from another row, the key
     has that row's id and decrypts none of this person's values.
     """
     __traceback_hide__ = True
@@ -126,7 +127,7 @@ def unwrap(wrapped: str) -> SubjectSecret:
 
 
 def secret_of(row: SubjectKey) -> SubjectSecret:
-    """Decrypt the key of a row, and verify that it was made for this row and person."""
+    """Decrypt the key in a ``SubjectKey`` row, after checking that it belongs to that row."""
     __traceback_hide__ = True
     if row.wrapped and not row.wrapped.startswith(f"{row.id}:{row.digest}"):
         raise DecryptionFailed("the person's key was copied from another row.", kid=row.id)
@@ -154,10 +155,10 @@ def _wrapped_by_id(key_id: str, using: str | None) -> str:
 
 
 def secret_reader(using: str | None = None) -> Callable[[str], bytes] | None:
-    """Return the ``subject_secrets`` argument of ``open_member()`` for the fields of one message.
+    """Return a function that looks up per-person keys by id, to decrypt the fields of one message.
 
-    The function that is returned looks each key up once, so do not keep it. The result is None if
-    the project has no persons' keys.
+    The function caches the keys, so discard it afterwards: it would not notice an erasure. Return
+    None if the keyring ``subjects`` is not configured.
     """
     if not is_configured():
         return None
@@ -166,7 +167,10 @@ def secret_reader(using: str | None = None) -> Callable[[str], bytes] | None:
 
 
 def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:
-    """Return the newest row of each of the active tenant's persons who has one."""
+    """Return the newest ``SubjectKey`` of each of these persons in the active tenant.
+
+    Persons who have none are left out.
+    """
     tenant = active_tenant()
     by_digest = {subject.digest(tenant): subject for subject in subjects}
     rows = (row for part in in_chunks(by_digest) for row in key_rows(using).filter(digest__in=part))
@@ -174,7 +178,9 @@ def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, Sub
 
 
 def is_erased(subject: Subject | str | tuple[str, Any]) -> bool:
-    """Return whether a person has been erased and has not come back through ``begin_anew()``.
+    """Return whether a person has been erased, and has not been given a new key since.
+
+    ``begin_anew()`` gives an erased person a new key.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :returns: True if no data can be stored for the person.
@@ -203,8 +209,11 @@ def secrets_for_writing(
 
 
 def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectKey]:
-    """Insert the rows, and return the newest row of each person. Another writer's row may win."""
-    # A fixed order keeps two transactions with common persons from deadlocking.
+    """Insert new ``SubjectKey`` rows, and return the current row of each of their persons.
+
+    If another transaction inserted a person's key first, that row is returned instead.
+    """
+    # Insert in a fixed order, so that two transactions that write the same persons cannot deadlock.
     rows = sorted(rows, key=lambda row: row.digest)
     key_rows(using).bulk_create(rows, ignore_conflicts=True, batch_size=_CHUNK)
     connection = connections[using]

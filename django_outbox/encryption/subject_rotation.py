@@ -1,7 +1,8 @@
-"""What ``outbox_reencrypt`` and ``outbox_keys`` do for persons' keys and the values under them.
+"""Key rotation for the per-person keys, and for the fields that are encrypted with them.
 
 Rotating the keyring ``subjects`` rewrites one short row for each person and no value. A value is
-rewritten only if it is not encrypted with the key of the person whom its row names.
+rewritten if it is not encrypted with the key of the person whose id is in its row, if that person
+was erased, or if its blind index tag is being renewed.
 """
 
 from __future__ import annotations
@@ -46,28 +47,32 @@ from django_outbox.encryption.survey import locations_of
 
 
 def sources() -> Iterator[Source]:
-    """Yield a source for each field that names a subject, and one for the persons' keys."""
+    """Yield the key rotation ``Source`` of each field with ``subject``, and of the persons' keys."""
     yield from map(SubjectFieldSource, subject_fields())
     if not conf.settings_problems() and subject_keys.is_configured():
         yield SubjectKeySource()
 
 
 class _Outdated(NamedTuple):
-    """A stored value that must be rewritten."""
+    """A stored value that ``outbox_reencrypt`` must re-encrypt, re-index or mark as erased."""
 
     pk: Any
     raw: str
     #: The person's key that the value uses now, if it uses one.
     key: SubjectKey | None
-    #: The tenant and the person whose key it should use, or None if it keeps its kind of key.
+    #: The tenant and the person whose key should encrypt the value, or None if the value does not
+    #: move to another person's key.
     target: tuple[str, Subject] | None
 
 
 class SubjectFieldSource(FieldSource):
-    """The ``Source`` for the values of a field that names a subject."""
+    """Counts and re-encrypts the values of a field that is encrypted with per-person keys."""
 
     def remaining(self, task: Task) -> int:
-        """Count the values that do not use their person's key, or keep an erased person's tag."""
+        """Count the values that ``step()`` still has to rewrite.
+
+        They use the wrong key, have an outdated blind index tag, or belong to an erased person.
+        """
         left, after = 0, None
         while batch := self._next(task.using, after, 2000):
             left += sum(1 for _ in self._outdated(batch, task))
@@ -75,7 +80,10 @@ class SubjectFieldSource(FieldSource):
         return left
 
     def step(self, task: Task, after: Any) -> Step:
-        """Rewrite the outdated values of the next batch."""
+        """Re-encrypt the values in the next batch that have the wrong key or an outdated tag.
+
+        Leftover values of erased persons are replaced with the marker for erased values.
+        """
         __traceback_hide__ = True
         batch = self._next(task.using, after, task.limit)
         outdated = list(self._outdated(batch, task))
@@ -113,7 +121,7 @@ class SubjectFieldSource(FieldSource):
             if key is None and subject is not None and not is_shared:
                 yield _Outdated(pk, raw, None, (tenant, subject))
             elif key is None:
-                # Nothing says whose value this is, so it stays under the keyring.
+                # No person is known for this value, so it stays encrypted with the default keyring.
                 if not self._is_current_under_ring(raw, task):
                     yield _Outdated(pk, raw, None, None)
             elif key.wrapped and subject is not None and str(subject) != key.subject:
@@ -180,7 +188,7 @@ def _target_secrets(outdated: list[_Outdated], using: str) -> dict[Any, Any]:
 
 
 class SubjectKeySource:
-    """The ``Source`` for the persons' keys, which the keyring ``subjects`` wraps."""
+    """Counts and re-encrypts the per-person keys when the keyring ``subjects`` is rotated."""
 
     name = "django_outbox_encryption.subjectkey.wrapped"
     columns: Sequence[tuple[type[Model], str]] = ((SubjectKey, "wrapped"),)
@@ -195,7 +203,7 @@ class SubjectKeySource:
         return iter(())
 
     def census(self, using: str) -> Census:
-        """Count the keys of persons who are not erased, by the key that wraps them."""
+        """Count the stored per-person keys by the ``subjects`` key that encrypts them."""
         groups = key_rows(using).exclude(wrapped="").annotate(kid=kid_and_dot(F("wrapped")))
         counts: Counter[str] = Counter()
         for kid, count in groups.order_by().values_list("kid").annotate(n=Count("pk")):
@@ -204,12 +212,15 @@ class SubjectKeySource:
         return Census(keyless=keyless, wrapping_kids=dict(counts))
 
     def remaining(self, task: Task) -> int:
-        """Count the keys that the primary key does not wrap yet."""
+        """Count the per-person keys not yet encrypted with the primary key of ``subjects``."""
         counted = self.census(task.using)
         return counted.total - counted.wrapping_kids.get(conf.keyring(conf.SUBJECTS).primary.kid, 0)
 
     def step(self, task: Task, after: Any) -> Step:
-        """Wrap the next batch of keys again. The first step also completes the journal."""
+        """Re-encrypt the next batch of per-person keys with the primary key of ``subjects``.
+
+        Before the first batch, erasures that are missing from the erasure journal are added to it.
+        """
         __traceback_hide__ = True
         ring = conf.keyring(conf.SUBJECTS)
         if after is None and not task.dry_run and _has_journal():
@@ -220,7 +231,8 @@ class SubjectKeySource:
         changes, failures = list[Change](), list[UnchangedRow]()
         for row in (each for each in batch if current not in each.wrapped):
             if row.id in self._journalled:
-                # Wrapping it again would let it outlive the key that its erasure waits for.
+                # A restore brought this erased key back. Re-encrypting it would keep it readable
+                # after the old keyring key is destroyed.
                 failures.append(UnchangedRow(row.id, "was erased. Run outbox_erase --again."))
                 continue
             try:
@@ -278,7 +290,11 @@ class PendingErasure:
 
 
 def pending_erasures(ring: Keyring) -> Iterator[PendingErasure]:
-    """Yield the erasures whose key was once wrapped by a key that has not been destroyed."""
+    """Yield the erasures that a backup could still undo.
+
+    A backup of the person's key stays readable until every key of the keyring ``subjects`` that
+    ever encrypted it has been destroyed.
+    """
     for location in locations_of(SubjectKey):
         with location.entered():
             known = fingerprints.known_fingerprints(location.alias)

@@ -1,6 +1,6 @@
 """Subjects, which are the persons whom encrypted values belong to, and the marker ``Erased``.
 
-A field or an event type that names its subject encrypts its values with a key of that person.
+A field or an event type with the ``subject`` option encrypts its values with that person's own key.
 Erasing the person destroys the key. This module performs no I/O.
 """
 
@@ -44,7 +44,12 @@ class Subject:
 
     @classmethod
     def of(cls, given: SubjectLike) -> Subject:
-        """Convert ``"customer:7"`` or ``("customer", 7)`` to a ``Subject``."""
+        """Convert a reference to a person to a ``Subject``.
+
+        :param given: ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
+        :returns: The subject.
+        :raises InvalidSubject: If the value has another form, or its kind or id is invalid.
+        """
         match given:
             case Subject():
                 return given
@@ -55,7 +60,10 @@ class Subject:
         raise InvalidSubject('A subject is written as "kind:id" or as a pair (kind, id).')
 
     def digest(self, tenant: str | None) -> str:
-        """Return 32 hex digits that identify this person of this tenant in any collation."""
+        """Return a hash of the tenant, kind and id, by which the person's key row is looked up.
+
+        Unlike the id itself, the hash is compared exactly even by a database that ignores case.
+        """
         return sha256(format_pae("subject", tenant or "", self.kind, self.id)).hexdigest()[:32]
 
     def __str__(self) -> str:
@@ -96,7 +104,7 @@ def declaration(given: object, example: str) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class TopicSubject:
-    """The subject that an event type declares."""
+    """An event type's ``subject`` option: how to find the person whom an event is about."""
 
     kind: str
     #: The JSON pointer of the subject's id in the payload.
@@ -105,32 +113,33 @@ class TopicSubject:
     has_own_key: bool
 
     def named(self, identifier: Any) -> Subject | None:
-        """Return the subject that the value at the pointer names, or None if it is not an id."""
+        """Convert a person's id from a payload to a ``Subject``, or return None if it is invalid."""
         try:
             return Subject(self.kind, identifier)
         except InvalidSubject:
             return None
 
 
-#: The event types that name a subject, by topic and version. The outbox's registry maintains it.
+#: The ``subject`` option of each event type that has one, by (topic, version). ``@event_type``
+#: fills it in.
 topic_subjects: dict[tuple[str, int], TopicSubject] = {}
 
 
 class Erased(str, Promise):
     """The value that is read in place of an encrypted value of an erased person.
 
-    Test for it with ``isinstance(value, Erased)``. Whatever the type of the field, it is false and
+    Test for it with ``isinstance(value, Erased)``. Whatever the type of the field, it is falsy and
     behaves like an empty string, so that templates and JSON responses keep working.
 
     An encrypted field saves the marker as an erased value. Saving it in an unencrypted field raises
     ``SubjectErased``, and so does saving a marker that came from the payload of a message.
     """
 
-    #: Whether it stands for a field of a payload rather than for a column.
+    #: Whether this marker came from a message's payload rather than from a model field.
     is_from_message = False
 
     def __new__(cls, *, is_from_message: bool = False) -> Erased:
-        """Create a marker."""
+        """Create the marker for an erased value. It is equal to an empty string."""
         marker = super().__new__(cls)
         marker.is_from_message = is_from_message
         return marker

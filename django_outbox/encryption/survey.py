@@ -30,7 +30,10 @@ class Locatable(Protocol):
 
 @runtime_checkable
 class Inspectable(Protocol):
-    """Optional attributes of a source, which let the key commands verify its value counts."""
+    """The optional part of the ``Source`` interface, with which key commands can verify a source.
+
+    It lets them find copies of the source's tables, and test that its values can be decrypted.
+    """
 
     #: The models and columns that hold the values.
     columns: Sequence[tuple[type[Model], str]]
@@ -40,7 +43,8 @@ class Inspectable(Protocol):
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
         """Decrypt a sample, and yield each value's key id and whether decryption succeeded.
 
-        ``kids``: keys whose values must be in the sample, even if finding them takes a full scan.
+        The sample must include values for each key id in ``kids``, even if finding them takes a
+        full scan.
         """
         ...
 
@@ -51,7 +55,8 @@ class Gap:
 
     source: str
     problem: str
-    #: What ``--ignore`` takes to accept this gap. Empty if it cannot be accepted.
+    #: The name to pass to ``--ignore`` to proceed without these values, or an empty string if they
+    #: cannot be ignored.
     name: str = ""
 
     def __str__(self) -> str:
@@ -61,14 +66,18 @@ class Gap:
 
 @dataclass(slots=True)
 class Survey:
-    """The tables that hold each source's values, and the places that could not be inspected."""
+    """The result of searching all databases and tenants for tables with encrypted values.
+
+    ``found`` lists the databases and tenants by the name of the field or other ``Source``. ``gaps``
+    lists what could not be inspected.
+    """
 
     found: dict[str, list[Location]] = field(default_factory=lambda: defaultdict(list))
     gaps: list[Gap] = field(default_factory=list)
     _seen: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
 
     def add(self, source: Locatable, location: Location) -> None:
-        """Record a database and tenant in which the source has tables, unless those are known.
+        """Record that a database and tenant hold the source's tables, skipping duplicates.
 
         The caller must activate the location's tenant.
         """
@@ -134,13 +143,16 @@ def survey(
 
 
 def tables_of(source: Locatable, alias: str) -> set[tuple[str, ...]]:
-    """Return the identities of the source's tables, as the active tenant sees them in this database."""
+    """Return identifiers for the tables that hold the source's values in this database.
+
+    They are equal for aliases and tenants that see the same tables, so that none is scanned twice.
+    """
     models: list[type[Model] | None] = [model for model, _ in _columns(source)]
     return {locations.table_identity(model, alias) for model in models or [None]}
 
 
 def locations_of(model: type[Model], among: Collection[str] | None = None) -> list[Location]:
-    """Return the location of each table of this model, for every tenant.
+    """Return a database and tenant for each distinct copy of this model's table.
 
     If ``among`` is given, only the databases with these aliases are inspected.
     """
@@ -182,7 +194,10 @@ def _missing_tables(source: Locatable, tenant: str | None) -> Iterator[Gap]:
 
 
 def _nowhere(source: Locatable, result: Survey) -> Iterator[Gap]:
-    """Yield a ``Gap`` if no database has the source's table and the project has no tenants."""
+    """Yield a problem (``Gap``) if no database has the table of this field or other source.
+
+    Projects with tenants are exempt, because there may be no tenant yet.
+    """
     is_managed = any(model._meta.managed for model, _ in _columns(source))
     is_reported = any(gap.source == source.name for gap in result.gaps)
     if is_managed and not (result.found[source.name] or is_reported or detected()):
@@ -194,7 +209,10 @@ def _nowhere(source: Locatable, result: Survey) -> Iterator[Gap]:
 
 
 def _add_database(result: Survey, sources: Iterable[Locatable], alias: str) -> None:
-    """Record the sources' tables in this database, even if it is read-only or not routed to."""
+    """Add the tables with encrypted values in one database to ``result``.
+
+    This includes read-only databases, and databases to which no router sends the models.
+    """
     if not locations.is_configured(alias) or locations.is_mirror(alias):
         return
     # Imported here because no other process needs the migration machinery.

@@ -1,7 +1,7 @@
-"""The hook through which a project tells the package about its tenants, and the adapter for django-tenants.
+"""The ``Tenants`` interface for multi-tenant projects, and its adapter for django-tenants.
 
-The hook is defined here because the key commands need it and this app can be used without the outbox.
-Projects import it from ``django_outbox.tenants``.
+The interface is defined here because the key commands need it and this app can be used without the
+outbox. Projects import it from ``django_outbox.tenants``.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ class UnknownTenant(LookupError):
 
 
 class Tenants(ABC):
-    """How a project switches between its tenants. The setting ``OUTBOX_TENANTS`` names a subclass.
+    """The interface through which this package lists, activates and identifies your tenants.
+
+    Subclass it, and set ``OUTBOX_TENANTS`` to the dotted path of the subclass.
 
     A tenant is identified by a name that never changes, because messages store it. One instance
     serves all threads.
@@ -45,14 +47,15 @@ class Tenants(ABC):
 
     @abstractmethod
     def current(self) -> str | None:
-        """Return the name of the active tenant, or None. Must not query a database."""
+        """Return the name of the active tenant, or None. This must not query a database."""
 
     @abstractmethod
     def activate(self, name: str | None) -> AbstractContextManager[object]:
         """Return a context manager that activates this tenant and then restores the previous one.
 
-        ``name``: a tenant's name, or None for no tenant. It may come from a broker.
-        Raises ``UnknownTenant`` if there is no such tenant.
+        :param name: A tenant's name, or None for no tenant. It may come from a message's header, so
+            do not trust it.
+        :raises UnknownTenant: If there is no such tenant.
         """
 
     @abstractmethod
@@ -78,7 +81,7 @@ class DjangoTenants(Tenants):
         return connections[self._utils.get_tenant_database_alias()]
 
     def _tenants(self) -> QuerySet[Any]:
-        # Not through a manager, which may hide suspended tenants.
+        # Bypass the model's managers, which may hide suspended tenants.
         return QuerySet(self._utils.get_tenant_model(), using=self._connection.alias)
 
     def current(self) -> str | None:
@@ -88,7 +91,10 @@ class DjangoTenants(Tenants):
 
     @contextmanager
     def activate(self, name: str | None) -> Iterator[None]:
-        """Set ``connection.tenant`` to the tenant's model instance."""
+        """Switch the connection to the tenant's schema for the block, or to public for None.
+
+        Raise ``UnknownTenant`` if the tenant or its schema does not exist.
+        """
         connection = self._connection
         previous = connection.tenant, connection.include_public_schema
         try:
@@ -104,7 +110,7 @@ class DjangoTenants(Tenants):
             connection.set_tenant(*previous)
 
     def names(self) -> list[str]:
-        """Return the schemas of the tenants. A tenant whose schema does not exist has no data."""
+        """Return the schema names of all tenants whose schema exists, except the public one."""
         with self.activate(None), self._connection.cursor() as cursor:
             cursor.execute("SELECT nspname FROM pg_catalog.pg_namespace")
             schemas = {name for (name,) in cursor.fetchall()}
@@ -112,7 +118,7 @@ class DjangoTenants(Tenants):
         return sorted(names & schemas - {self._utils.get_public_schema_name()})
 
     def is_shared(self, model: type[Model]) -> bool:
-        """Return False if the model's app is migrated into the active tenant's schema."""
+        """Return whether the model's table is shared, rather than in the active tenant's schema."""
         return self.current() is None or not router.allow_migrate_model(
             self._connection.alias, model
         )
@@ -122,7 +128,7 @@ class DjangoTenants(Tenants):
 def configured() -> Tenants | None:
     """Return an instance of the class that ``OUTBOX_TENANTS`` names, or None if it is not set.
 
-    Raises ``ImproperlyConfigured`` if the setting is wrong.
+    Raise ``ImproperlyConfigured`` if the setting is wrong.
     """
     path = getattr(settings, "OUTBOX_TENANTS", None)
     if path is None:

@@ -37,11 +37,12 @@ class UniqueRule:
     model: type[Model]
     #: The encrypted fields whose blind indexes the constraint names.
     encrypted: tuple[Any, ...]
-    #: The other fields that it names.
+    #: The constraint's other fields, which are not blind indexes.
     plain: tuple[Any, ...] = ()
-    #: Its expressions that are more than the name of a field.
+    #: The constraint's expressions, such as ``Lower("name")``, other than plain field references.
     expressions: tuple[Any, ...] = ()
-    #: None for ``unique=True`` and ``unique_together``.
+    #: The ``UniqueConstraint``, or None if the rule comes from ``unique=True`` or
+    #: ``unique_together``.
     constraint: Any = None
 
     @property
@@ -51,7 +52,7 @@ class UniqueRule:
 
     @property
     def names(self) -> set[str]:
-        """The names of all fields on which the outcome depends."""
+        """The names of all fields whose values decide whether the constraint is violated."""
         names = {field.name for field in (*self.encrypted, *self.plain)}
         for name in set().union(*map(compat.names_in, (self.condition, *self.expressions))):
             field = _field(self.model, name)
@@ -216,7 +217,7 @@ def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> b
 
 
 class Unsaved:
-    """A value on its way from ``pre_save`` to the database, with the instance it belongs to."""
+    """A value being saved, paired with its model instance so that duplicates can be checked."""
 
     __slots__ = ("instance", "value")
 
@@ -235,7 +236,11 @@ def index_may_miss_duplicates(field: Any) -> bool:
 
 
 def refuse_taken(field: Any, unsaved: Unsaved, using: str) -> None:
-    """Raise ``IntegrityError`` if another row has this value, which the unique index may miss."""
+    """Raise ``IntegrityError`` if another row already has this value of a unique field.
+
+    The database's unique index misses such a duplicate while index keys rotate, or while some rows
+    are not encrypted yet.
+    """
     __traceback_hide__ = True
     for rule in rules_with(field):
         if rule.is_violated(unsaved.instance, {field.name: unsaved.value}, using):

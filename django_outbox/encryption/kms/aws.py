@@ -16,7 +16,7 @@ class AwsKms(VendorService):
     example = "alias/shop, a key id or an ARN"
 
     def connect(self) -> Any:
-        """Return a client that does not retry, so that an outage is reported quickly."""
+        """Create a boto3 KMS client that does not retry, so that an outage is reported quickly."""
         from boto3.session import Session
         from botocore.config import Config
 
@@ -30,11 +30,14 @@ class AwsKms(VendorService):
         return Session().client("kms", config=config, **options)
 
     def wrap(self, name: str, plaintext: bytes) -> Wrapped:
-        """Encrypt the bytes. The result names the key's ARN, because an alias can be reassigned."""
+        """Encrypt the bytes with the AWS KMS key ``name``, and return its ARN and the ciphertext.
+
+        The ARN is returned because an alias can be reassigned to another key.
+        """
         answer = self.client().encrypt(KeyId=self.checked(name), Plaintext=plaintext)
         return Wrapped(answer["KeyId"], answer["CiphertextBlob"])
 
     def unwrap(self, name: str, ciphertext: bytes) -> bytes:
-        """Decrypt the bytes."""
+        """Decrypt a ciphertext from ``wrap()`` with the AWS KMS key ``name``."""
         answer = self.client().decrypt(KeyId=self.checked(name), CiphertextBlob=ciphertext)
         return bytes(answer["Plaintext"])

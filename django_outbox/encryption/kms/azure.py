@@ -26,7 +26,7 @@ class AzureKeyVault(VendorService):
         super().__init__(**options)
 
     def connect(self) -> Any:
-        """Return a client that does not retry, so that an outage is reported quickly."""
+        """Create a ``KeyClient`` that does not retry, so that an outage is reported quickly."""
         from azure.keyvault.keys import KeyClient
 
         options: dict[str, Any] = {
@@ -42,7 +42,10 @@ class AzureKeyVault(VendorService):
         return KeyClient(**options)
 
     def wrap(self, name: str, plaintext: bytes) -> Wrapped:
-        """Encrypt the bytes. The result names the key's version, because the ciphertext does not."""
+        """Encrypt the bytes with a Key Vault key, and return ``name/version`` and the ciphertext.
+
+        The version is returned because the ciphertext does not identify it.
+        """
         key, _, version = self.checked(name).partition("/")
         client = self.client()
         version = version or client.get_key(key).properties.version
@@ -50,7 +53,7 @@ class AzureKeyVault(VendorService):
         return Wrapped(f"{key}/{version}", cipher.wrap_key(_ALGORITHM, plaintext).encrypted_key)
 
     def unwrap(self, name: str, ciphertext: bytes) -> bytes:
-        """Decrypt the bytes."""
+        """Decrypt a ciphertext from ``wrap()`` with the Key Vault key ``name/version``."""
         key, _, version = self.checked(name).partition("/")
         cipher = self.client().get_cryptography_client(key, key_version=version)
         return bytes(cipher.unwrap_key(_ALGORITHM, ciphertext).key)

@@ -14,7 +14,10 @@ from django_outbox.encryption.exceptions import KeyringError
 
 
 class Wrapped(NamedTuple):
-    """The result of ``KeyService.wrap()``. Both parts are stored in the keyring's entry."""
+    """A key that a KMS has encrypted: the name of the KMS key that was used, and the ciphertext.
+
+    ``KeyService.wrap()`` returns it, and both parts are stored in the keyring's entry.
+    """
 
     #: The name to pass to ``unwrap()``. It must still identify the KMS key after a rotation.
     name: str
@@ -32,16 +35,26 @@ class KeyService(Protocol):
     """
 
     def wrap(self, name: str, plaintext: bytes) -> Wrapped:
-        """Encrypt at most 190 bytes with the KMS key of this name."""
+        """Encrypt a key of the keyring with a key that is kept in the KMS.
+
+        :param name: The name of the KMS key.
+        :param plaintext: At most 190 bytes.
+        :returns: The name to pass to ``unwrap()``, and the ciphertext.
+        """
         ...
 
     def unwrap(self, name: str, ciphertext: bytes) -> bytes:
-        """Decrypt what ``wrap()`` returned."""
+        """Decrypt a key of the keyring that ``wrap()`` has encrypted.
+
+        :param name: The name of the KMS key, as ``wrap()`` returned it.
+        :param ciphertext: The ciphertext that ``wrap()`` returned.
+        :returns: The original bytes.
+        """
         ...
 
 
 class VendorService(ABC):
-    """The base class of the adapters that use a vendor's client.
+    """The base class of the KMS adapters that use a vendor's client library, such as boto3.
 
     :param client: A ready client, or a function or the dotted path of a function that returns one.
         A function is called for each request, so it can log in again.

@@ -18,20 +18,20 @@ class GoogleCloudKms(VendorService):
     example = "projects/shop/locations/europe/keyRings/shop/cryptoKeys/outbox"
 
     def connect(self) -> Any:
-        """Return a client that uses REST by default, because gRPC is not safe across a fork."""
+        """Create a Cloud KMS client. It uses REST by default, because gRPC is not fork-safe."""
         from google.cloud.kms import KeyManagementServiceClient
 
         options: dict[str, Any] = {"transport": "rest", **self.options}
         return KeyManagementServiceClient(**options)
 
     def wrap(self, name: str, plaintext: bytes) -> Wrapped:
-        """Encrypt the bytes with the key's primary version, which the ciphertext identifies."""
+        """Encrypt the bytes with the primary version of the Cloud KMS key ``name``."""
         request = {"name": self.checked(name), "plaintext": plaintext}
         answer = self.client().encrypt(request=request, retry=None, timeout=self.timeout)
         return Wrapped(name, answer.ciphertext)
 
     def unwrap(self, name: str, ciphertext: bytes) -> bytes:
-        """Decrypt the bytes."""
+        """Decrypt a ciphertext from ``wrap()`` with the Cloud KMS key ``name``."""
         request = {"name": self.checked(name), "ciphertext": ciphertext}
         answer = self.client().decrypt(request=request, retry=None, timeout=self.timeout)
         return bytes(answer.plaintext)

@@ -36,20 +36,20 @@ class VaultTransit(VendorService):
         self._token_file = token_file
 
     def connect(self) -> Any:
-        """Return a client."""
+        """Create an ``hvac.Client`` with the configured options and timeout."""
         import hvac
 
         return hvac.Client(timeout=self.timeout, **self.options)
 
     def wrap(self, name: str, plaintext: bytes) -> Wrapped:
-        """Encrypt the bytes. Vault's ciphertext contains the version of the key."""
+        """Encrypt the bytes with the latest version of Vault's transit key ``name``."""
         answer = self._transit().encrypt_data(
             self.checked(name), plaintext=b64encode(plaintext).decode(), mount_point=self._mount
         )
         return Wrapped(name, answer["data"]["ciphertext"].encode())
 
     def unwrap(self, name: str, ciphertext: bytes) -> bytes:
-        """Decrypt the bytes."""
+        """Decrypt a ciphertext from ``wrap()`` with Vault's transit key ``name``."""
         answer = self._transit().decrypt_data(
             self.checked(name), ciphertext=ciphertext.decode(), mount_point=self._mount
         )

@@ -71,7 +71,7 @@ class WrappedKeys:
         self._secrets: dict[tuple[str, str, str], bytes] = {}
 
     def load(self, name: str) -> Keyring:
-        """Return the keyring. The KMS is asked only for entries that are new to this process."""
+        """Load the keyring, and have the KMS decrypt the keys that are new to this process."""
         __traceback_hide__ = True
         listed: dict[tuple[str, str, str], bytes] = {}
 
@@ -121,7 +121,7 @@ def wrapped_entry(service: KeyService, kms_key: str, ring_name: str, key: Key) -
 
 
 def unwrapped(service: KeyService, ring_name: str, kid: str, text: str) -> bytes:
-    """Ask the KMS for the key in the last part of a wrapped entry."""
+    """Have the KMS decrypt the ``kms.…`` text of a keyring entry, and return the key's bytes."""
     __traceback_hide__ = True
     try:
         encoded_name, ciphertext = map(decode_bytes, text.removeprefix(WRAPPED).split("."))
@@ -166,7 +166,8 @@ def _request(
         raise error.with_traceback(None) from None
     except Exception as error:
         raised = type(error).__name__
-        # botocore has a class only for some errors, and Azure for only a few statuses.
+        # Add the error code, because botocore and Azure have exception classes for only some
+        # errors.
         answer = getattr(error, "response", None)
         code = answer.get("Error", {}).get("Code") if isinstance(answer, dict) else None
         if (code := code or getattr(error, "status_code", None)) not in (None, raised):

@@ -18,7 +18,7 @@ from django_outbox.encryption.tenancy import detected
 
 
 def add_ignore_argument(parser: ArgumentParser) -> None:
-    """Add ``--ignore``, which names a schema, database or source that need not be inspected."""
+    """Add the option ``--ignore``, which excludes a schema, database or table from key scans."""
     parser.add_argument(
         "--ignore",
         action="append",
@@ -46,7 +46,7 @@ def database_errors_in_words() -> Iterator[None]:
 
 
 def add_tenant_arguments(parser: ArgumentParser) -> None:
-    """Add ``--tenant`` and ``--no-tenant``, which say whose person is meant."""
+    """Add ``--tenant`` and ``--no-tenant``, which say to which tenant the person belongs."""
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--tenant", metavar="NAME", help="the tenant that the person belongs to")
     group.add_argument(
@@ -57,7 +57,7 @@ def add_tenant_arguments(parser: ArgumentParser) -> None:
 
 
 def chosen_tenant(options: Mapping[str, Any]) -> AbstractContextManager[object]:
-    """Return a context manager that activates the tenant that the options name.
+    """Return a context manager that activates the tenant chosen with ``--tenant``.
 
     In a project with tenants, raise ``CommandError`` if none is named or active. Otherwise a
     forgotten option would address a person who does not exist.

@@ -39,6 +39,9 @@ class Command(LoadData):
                 raise
 
     def loaddata(self, fixture_labels: Any) -> None:
-        """Load the fixtures, and fail inside their transaction if a person's key is missing."""
+        """Load the fixtures, and roll them back if a value needs a per-person key that is missing.
+
+        The keys are checked at the end, because a fixture may list them after the values.
+        """
         with keys_may_follow(self.using):
             super().loaddata(fixture_labels)
