@@ -39,7 +39,7 @@ Keys = TypeVar("Keys")
 
 #: The names of the keyring that encrypts values and the keyring that computes blind index tags.
 DEFAULT, INDEX = "default", "index"
-#: The name of the keyring that encrypts the per-person keys, which erasure destroys.
+#: The name of the keyring that encrypts the per-person keys.
 SUBJECTS = "subjects"
 RINGS = (DEFAULT, INDEX, SUBJECTS)
 _KEYS = (

@@ -1,7 +1,7 @@
 """Erase a person's data, repeat erasures after a restore, and export a person's data.
 
 An erasure runs in one transaction. It destroys the person's key, which makes all copies of their
-encrypted values unreadable. It then asks each registered ``Place`` (a store of personal data, such
+encrypted values unreadable. It also asks each registered ``Place`` (a store of personal data, such
 as model columns or the outbox) to remove what does not depend on that key, such as blind index
 tags. After the commit, the erasure is written to the journal, a record outside the database that
 survives a restore.
