@@ -369,7 +369,7 @@ class KafkaSource(Source):
             self._resume([key])
 
     def skip_queues(self, names: frozenset[str]) -> None:
-        """Commit the stored offsets and leave the consumer group. ``fetch()`` joins it again."""
+        """Pause consuming by leaving the consumer group. The next ``fetch()`` joins it again."""
         self._disconnect()
 
     def keep_alive(self, *, idle: bool) -> None:
