@@ -26,8 +26,9 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
 from django_outbox.operations import stats as statistics
+from django_outbox.operations.figures import Count
 from django_outbox.operations.flow import PUBLISHER, QUEUE, FlowRow
-from django_outbox.operations.stats import Count, Stats
+from django_outbox.operations.stats import Stats
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.routing import CELERY_TASKS

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from django_outbox.operations.diagnoses import Diagnosis, Limits
+    from django_outbox.operations.diagnoses.base import Diagnosis, Limits
     from django_outbox.operations.stats import Stats
 
 

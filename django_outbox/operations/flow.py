@@ -16,7 +16,7 @@ from django.db import connections
 from django_outbox.consumers.activity import Report
 from django_outbox.databases.clock import as_moment
 from django_outbox.models import ConsumerProcess
-from django_outbox.operations.stats import MISSED, Count, Stats, in_seconds, missing_processes
+from django_outbox.operations.figures import MISSED, Count, in_seconds, missing_processes
 
 #: The maximum number of consumer processes that are read, most recently seen first.
 _PROCESSES: Final = 500
@@ -92,12 +92,12 @@ def process_seen(row: Any) -> ConsumerSeen:
     )
 
 
-def reported_queues(stats: Stats) -> dict[str, set[str]]:
+def reported_queues(processes: Sequence[ConsumerSeen], now: datetime) -> dict[str, set[str]]:
     """Return the names of the queues that consumer processes read or recently read, by transport."""
     found: dict[str, set[str]] = defaultdict(set)
-    for process in stats.consumers:
+    for process in processes:
         for report in process.reports:
-            if report.queue and process.is_expected(stats.taken_at):
+            if report.queue and process.is_expected(now):
                 found[report.transport].add(report.queue)
     return found
 
@@ -185,14 +185,16 @@ class FlowRow:
 _Reported: TypeAlias = list[tuple[ConsumerSeen, Report]]
 
 
-def with_reports(rows: Iterable[FlowRow], stats: Stats) -> Iterator[FlowRow]:
+def with_reports(
+    rows: Iterable[FlowRow], processes: Sequence[ConsumerSeen], now: datetime
+) -> Iterator[FlowRow]:
     """Add what the consumer processes report to the rows that were read from brokers and the database.
 
     Each queue is followed by its consumers. A queue or consumer that only the processes know gets a row
     whose backlog is unknown.
     """
     reported: dict[tuple[str, str], _Reported] = defaultdict(list)
-    for process in stats.consumers:
+    for process in processes:
         for report in process.reports:
             key = (QUEUE, report.queue) if report.queue else (CONSUMER, report.consumer)
             reported[key].append((process, report))
@@ -201,8 +203,7 @@ def with_reports(rows: Iterable[FlowRow], stats: Stats) -> Iterator[FlowRow]:
     for (kind, name), found in sorted(reported.items(), key=lambda each: each[0]):
         # A consumer on the database that has no stored destination was removed by an operator.
         is_expected = any(
-            process.is_alive
-            or (report.transport != "database" and process.is_expected(stats.taken_at))
+            process.is_alive or (report.transport != "database" and process.is_expected(now))
             for process, report in found
         )
         if name and (kind, name) not in known and is_expected:
@@ -212,12 +213,12 @@ def with_reports(rows: Iterable[FlowRow], stats: Stats) -> Iterator[FlowRow]:
             yield row
             continue
         found = reported[row.kind, row.name]
-        yield _measured(row, found, stats.taken_at)
+        yield _measured(row, found, now)
         if row.kind == QUEUE:
             for name in sorted({each.consumer for at, each in found if at.is_alive} - {""}):
                 child = FlowRow(kind=CONSUMER, name=name, transport=row.transport, queue=row.name)
                 own = [each for each in found if each[1].consumer == name]
-                yield _measured(child, own, stats.taken_at)
+                yield _measured(child, own, now)
 
 
 def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:

@@ -7,10 +7,10 @@ estimate.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from django.db import connections
 from django.db.models import BooleanField, Case, Min, Q, QuerySet, When
@@ -30,40 +30,15 @@ from django_outbox.models import (
     Pause,
     RelayProcess,
 )
+from django_outbox.operations.figures import COUNTED, Count, in_seconds, missing_processes
+from django_outbox.operations.flow import ConsumerSeen, FlowRow
 from django_outbox.operations.states import MessageState, blocking_the_oldest
 from django_outbox.pauses.messages import held_back, rows_of
 from django_outbox.routing import Kind, TopicSelection
 
-if TYPE_CHECKING:
-    from django_outbox.operations.flow import ConsumerSeen, FlowRow
-
 # How many messages are in which state.
 
-#: The maximum number of rows that are counted per state. Counting one takes about a microsecond.
-COUNTED = 10_000
-
 _Query: TypeAlias = QuerySet[Any, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class Count:
-    """A number of rows. If counting stopped at the limit, it is displayed as ``10,000+``."""
-
-    number: int
-    is_estimate: bool = False
-    """Whether counting stopped at the limit, so that ``number`` is an estimate or a lower bound."""
-
-    @property
-    def counted(self) -> int:
-        """Return the number of rows that were actually counted, which is a lower bound."""
-        return min(self.number, COUNTED) if self.is_estimate else self.number
-
-    def __str__(self) -> str:
-        return f"{self.counted:,}{'+' if self.is_estimate else ''}"
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the count as a JSON-serialisable dictionary."""
-        return {"number": self.number, "is_estimate": self.is_estimate}
 
 
 def count_messages(
@@ -322,8 +297,6 @@ def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple
 
 #: The maximum number of relays listed, most recently seen first. Pruning deletes them after a day.
 _RELAYS = 1_000
-#: How long a process that vanished is reported as missing.
-MISSED = timedelta(hours=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,35 +327,6 @@ class RelaySeen:
     def state(self) -> str:
         """Return ``running``, ``stopped`` or ``killed``."""
         return "running" if self.is_alive else "stopped" if self.has_stopped else "killed"
-
-
-class _Process(Protocol):
-    @property
-    def started_at(self) -> datetime: ...
-    @property
-    def seen_at(self) -> datetime: ...
-    @property
-    def is_alive(self) -> bool: ...
-    @property
-    def has_stopped(self) -> bool: ...
-
-
-_P = TypeVar("_P", bound=_Process)
-
-
-def missing_processes(processes: Sequence[_P], now: datetime) -> tuple[_P, ...]:
-    """Return the processes that disappeared within the last hour and have not been replaced."""
-    started = sorted(each.started_at for each in processes)
-    missing = []
-    for each in sorted(processes, key=lambda each: each.seen_at):
-        if each.is_alive or each.has_stopped or each.seen_at < now - MISSED:
-            continue
-        successor = next((moment for moment in started if moment > each.seen_at), None)
-        if successor is None:
-            missing.append(each)
-        else:
-            started.remove(successor)
-    return tuple(missing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -662,8 +606,3 @@ def _relays(alias: str) -> tuple[RelaySeen, ...]:
         )
         for each in known
     )
-
-
-def in_seconds(duration: timedelta | None) -> float | None:
-    """Return the duration in seconds, or None if it is None."""
-    return None if duration is None else duration.total_seconds()

@@ -31,9 +31,9 @@ def collect_status(*, database: str | None = None) -> Stats:
     alias = database or outbox_alias()
     stats = replace(collect_stats(database=alias), consumers=consumer_processes(alias))
     deliveries = delivery_rows(stats, alias)
-    brokers = read_brokers(reported_queues(stats))
+    brokers = read_brokers(reported_queues(stats.consumers, stats.taken_at))
     stats = replace(stats, pauses=tuple(map(_with_queues, stats.pauses)))
-    rows = with_reports([*deliveries, *brokers.rows], stats)
+    rows = with_reports([*deliveries, *brokers.rows], stats.consumers, stats.taken_at)
     stats = replace(
         stats,
         flow=tuple(_with_pause(row, stats) for row in rows),

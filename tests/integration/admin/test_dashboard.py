@@ -93,6 +93,7 @@ def test_without_a_relay_it_says_what_to_start(browse):
 
 def test_more_than_are_counted_are_not_told_more_exactly(browse, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 2)
+    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 2)
     for _ in range(3):
         make(Status.PENDING)
     shown = text_of(browse("view").get(DASHBOARD))

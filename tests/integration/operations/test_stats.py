@@ -53,6 +53,7 @@ def test_without_use_tz_relays_and_the_rate_go_by_the_databases_clock(database, 
 @everywhere
 def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 5)
+    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 5)
     for _ in range(12):
         stored(Status.PUBLISHED)
         stored(aggregate=("t", "1"))
@@ -69,6 +70,7 @@ def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
 @everywhere
 def test_at_most_ten_statements(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 1)
+    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 1)
     for status in [*Status, *Status]:
         stored(status)
     backing_off()

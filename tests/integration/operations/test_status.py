@@ -124,6 +124,7 @@ def test_each_consumer_has_its_own_figures():
 
 def test_a_large_backlog_is_a_lower_bound_and_hides_no_other(monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 5)
+    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 5)
     deliver(number=20)
     deliver("mail", 2)
     assert [str(row.backlog) for row in collect_status().flow] == ["5+", "2"]

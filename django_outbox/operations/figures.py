@@ -1,0 +1,69 @@
+"""Counts, durations and missing processes, as the statistics of both the outbox and the consumers report them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Protocol, TypeVar
+
+#: The maximum number of rows that are counted per state. Counting one takes about a microsecond.
+COUNTED = 10_000
+
+#: How long a process that vanished is reported as missing.
+MISSED = timedelta(hours=1)
+
+
+@dataclass(frozen=True, slots=True)
+class Count:
+    """A number of rows. If counting stopped at the limit, it is displayed as ``10,000+``."""
+
+    number: int
+    is_estimate: bool = False
+    """Whether counting stopped at the limit, so that ``number`` is an estimate or a lower bound."""
+
+    @property
+    def counted(self) -> int:
+        """Return the number of rows that were actually counted, which is a lower bound."""
+        return min(self.number, COUNTED) if self.is_estimate else self.number
+
+    def __str__(self) -> str:
+        return f"{self.counted:,}{'+' if self.is_estimate else ''}"
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the count as a JSON-serialisable dictionary."""
+        return {"number": self.number, "is_estimate": self.is_estimate}
+
+
+def in_seconds(duration: timedelta | None) -> float | None:
+    """Return the duration in seconds, or None if it is None."""
+    return None if duration is None else duration.total_seconds()
+
+
+class _Process(Protocol):
+    @property
+    def started_at(self) -> datetime: ...
+    @property
+    def seen_at(self) -> datetime: ...
+    @property
+    def is_alive(self) -> bool: ...
+    @property
+    def has_stopped(self) -> bool: ...
+
+
+_P = TypeVar("_P", bound=_Process)
+
+
+def missing_processes(processes: Sequence[_P], now: datetime) -> tuple[_P, ...]:
+    """Return the processes that disappeared within the last hour and have not been replaced."""
+    started = sorted(each.started_at for each in processes)
+    missing = []
+    for each in sorted(processes, key=lambda each: each.seen_at):
+        if each.is_alive or each.has_stopped or each.seen_at < now - MISSED:
+            continue
+        successor = next((moment for moment in started if moment > each.seen_at), None)
+        if successor is None:
+            missing.append(each)
+        else:
+            started.remove(successor)
+    return tuple(missing)
