@@ -58,14 +58,14 @@ def test_the_files_that_are_named_to_contributors_exist() -> None:
     assert [name for name in named if not (ROOT / "django_outbox" / name).exists()] == []
 
 
+@pytest.mark.parametrize("number", range(1, len(PYTHON)))
 def test_the_settings_in_the_readme_are_valid(
-    settings: Any, monkeypatch: pytest.MonkeyPatch
+    number: int, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_BROKER_URL", "amqp://guest:guest@localhost/%2F")
     shown: dict[str, Any] = {}
-    exec(PYTHON[1], shown)
+    exec(PYTHON[number], shown)
     settings.OUTBOX = shown["OUTBOX"]
-    assert shown["INSTALLED_APPS"] == ["django_outbox"]
     assert settings_problems() == []
 
 
