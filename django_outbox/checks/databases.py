@@ -288,7 +288,8 @@ def check_operation(
 # Every published message leaves two old row versions, which slow down claims until they are
 # vacuumed.
 
-#: Without this storage parameter, autovacuum waits until 20% of the table is old row versions.
+#: A storage parameter that the outbox table must have. Without it, autovacuum waits until 20% of
+#: the table is old row versions.
 _NEEDED: Final = "autovacuum_vacuum_scale_factor"
 
 # Reads the storage parameters of the table. If the table is partitioned, they are set on its

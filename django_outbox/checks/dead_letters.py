@@ -13,7 +13,10 @@ from django_outbox.publishers.registry import all_brokers
 
 
 def check_table(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Check that a project which moves dead letters from a broker names the queues to move them from."""
+    """Warn if ``DEAD_LETTERS_IN`` is ``"table"``, but the settings name no dead-letter queue.
+
+    No dead letters would then be moved from the broker to the database.
+    """
     if not keeps_in_table():
         return
     try:

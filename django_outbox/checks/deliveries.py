@@ -25,7 +25,12 @@ from django_outbox.operations.stored_consumers import Stored, older_relays, stor
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the database can hold the deliveries that the routes create."""
+    """Check the routes that need deliveries: those with the database publisher or several
+    publishers.
+
+    MongoDB cannot store deliveries, and the local publisher should not be one of several
+    publishers.
+    """
     settings, alias = outbox_settings(), outbox_alias()
     is_mongodb = alias in connections.settings and connections[alias].vendor == "mongodb"
     delivering = set(delivering_publishers(settings)) if is_mongodb else set()
@@ -40,7 +45,7 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
 def check_relays(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """Check that no running relay is older than the deliveries that the settings use."""
+    """Warn if the settings need deliveries, but a running relay's release cannot create them."""
     if outbox_alias() in (databases or ()):
         # The checks also run before migrate. Other checks report a database that cannot be read.
         with suppress(DatabaseError):
@@ -51,7 +56,9 @@ def check_relays(
 def check_stored_consumers(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """Check that the stored consumers are those that the code declares."""
+    """Warn if the consumers and patterns stored in the database differ from those declared in the
+    code.
+    """
     alias = outbox_alias()
     if alias not in (databases or ()) or registry_problems():
         return

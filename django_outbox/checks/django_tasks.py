@@ -16,7 +16,11 @@ _BROKERS: Final = (".RabbitMQPublisher", ".KafkaPublisher")
 
 
 def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Check that ``TASKS``, ``OUTBOX["ROUTES"]`` and the queues agree about Django's tasks."""
+    """Check that enqueued Django tasks are routed to a publisher from which a worker can receive
+    them.
+
+    Also warn about a route for tasks if no backend in ``TASKS`` uses the outbox.
+    """
     routes = outbox_settings().routes.of_kind(*EVENT_KINDS).routes
     backends = task_backends()
     if not backends and any(route.pattern.startswith(f"{DJANGO_TASKS}.") for route in routes):

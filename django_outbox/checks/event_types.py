@@ -72,7 +72,11 @@ def check_index_tags(databases: Sequence[str] | None = None, **kwargs: Any) -> l
 
 
 def check_subjects(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the events of persons, and the erasure event, can be written with their keys."""
+    """Check the setup for per-person encryption keys and for erasure.
+
+    If an event type names a ``subject`` or ``ERASURE_TOPIC`` is set, the keys must be stored in the
+    outbox's SQL database. The erasure topic must also have a route.
+    """
     settings = outbox_settings()
     if not (topic_subjects or settings.erasure_topic):
         return

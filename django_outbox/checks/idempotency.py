@@ -1,4 +1,4 @@
-"""The system check for the encryption of stored HTTP responses and call outcomes."""
+"""The system check for encrypting stored HTTP responses and the outcomes of external requests."""
 
 from __future__ import annotations
 

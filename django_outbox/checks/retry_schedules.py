@@ -19,7 +19,11 @@ from django_outbox.publishers.registry import all_brokers
 
 
 def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about each schedule that outlasts RabbitMQ's wait for an ack, or the inbox's retention."""
+    """Warn about consumers whose ``retry`` delays add up to more than their queue can support.
+
+    In an ordered RabbitMQ queue, the limit is the consumer timeout. In a queue that several
+    consumers read, it is the inbox's retention period.
+    """
     try:
         consumers = all_consumers()
         if not any(each.retry for each in consumers):
@@ -40,7 +44,10 @@ def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def _total_delay(consumer: Consumer) -> timedelta:
-    """Return the longest time that a message can spend waiting, or zero without a schedule."""
+    """Return the sum of all of the consumer's retry delays, with the maximum random extension.
+
+    Return zero if the consumer has no ``retry`` list.
+    """
     if not consumer.retry:
         return timedelta(0)
     repeats = retry_policy(consumer).max_attempts - 1 - len(consumer.retry)

@@ -1,5 +1,6 @@
-"""The database as a transport: one delivery for each message and destination.
+"""The database transport, which stores one delivery row for each message and each of its receivers.
 
-``destinations`` stores who receives which topics, and ``fan_out`` creates the deliveries. ``store`` has the
-statements that claim and settle them, and ``changes`` has what operators do to them.
+``destinations`` stores which consumers receive which topics, and ``fan_out`` creates the
+deliveries. ``store`` has the SQL that claims them and records their outcome. ``changes`` has the
+operator's actions, such as requeue and discard.
 """

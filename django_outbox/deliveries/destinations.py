@@ -1,4 +1,8 @@
-"""Stored consumers: the names and topic patterns from which the fan-out creates deliveries."""
+"""Store the consumers' names and topic patterns in the database.
+
+With the database transport, relays read these ``Destination`` rows to decide which deliveries to
+create for a message.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,11 @@ def routed_consumers() -> list[Consumer]:
 
 
 def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:
-    """Return whether a topic under the pattern can reach a rule that selects it."""
+    """Return whether any topic that matches ``pattern`` is selected by the
+    ``(pattern, is_selected)`` rules.
+
+    The first rule that matches a topic decides.
+    """
     for position, (routed, is_selected) in enumerate(rules):
         if is_selected and overlap(routed, pattern) and may_subscribe(pattern, routed):
             earlier = [each for each, _ in rules[:position]]
@@ -72,13 +80,21 @@ def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:
 
 
 def stored_consumers(using: str | None = None) -> QuerySet[Destination]:
-    """Return the stored consumers of this database, by default the outbox's."""
+    """Return the ``Destination`` rows of all consumers that are stored in the database ``using``.
+
+    The default is the outbox's database.
+    """
     stored = Destination.objects.using(using or outbox_alias())
     return stored.filter(kind=DestinationKind.CONSUMER)
 
 
 def unstored_patterns(using: str | None = None) -> dict[str, list[str]]:
-    """Return the patterns that the code declares but the database does not have yet, by consumer."""
+    """Return the topic patterns that consumers declare in code but that are not stored in the
+    database.
+
+    The result maps each consumer's name to its missing patterns. Relays create no deliveries for
+    such patterns.
+    """
     stored = dict(stored_consumers(using).values_list("name", "patterns"))
     missing = {
         each.name: sorted(set(each.patterns) - set(stored.get(each.name, ())))
@@ -90,14 +106,14 @@ def unstored_patterns(using: str | None = None) -> dict[str, list[str]]:
 def store_consumers(
     consumers: Iterable[Consumer] | None = None, *, using: str | None = None
 ) -> list[Destination]:
-    """Store consumers, so that every relay creates deliveries for them from now on.
+    """Save the consumers' names and topic patterns, so that relays create deliveries for them.
 
     Patterns are only ever added. An older worker that restarts during a deployment therefore cannot take away
     a topic that the newer code handles.
 
-    ``consumers``: by default, those that ``routed_consumers`` returns.
-    ``using``: the database alias, by default the outbox's.
-    Returns the destination of each consumer.
+    :param consumers: The consumers to save. The default is all that use the database transport.
+    :param using: The database alias. The default is the outbox's database.
+    :returns: The ``Destination`` row of each consumer.
     """
     chosen = routed_consumers() if consumers is None else consumers
     wanted = {each.name: each.patterns for each in chosen}
@@ -107,7 +123,12 @@ def store_consumers(
 def store_destinations(
     kind: str, patterns: dict[str, tuple[str, ...]], *, using: str | None = None
 ) -> list[Destination]:
-    """Create the missing destinations of this kind, add the missing patterns, and return them all."""
+    """Make sure that a ``Destination`` row of this kind exists for each name, and return these
+    rows.
+
+    ``patterns`` maps each name to its topic patterns, which are added to any that are already
+    stored.
+    """
     database = database_for(using or outbox_alias())
     rows = Destination.objects.using(database.alias).filter(kind=kind, name__in=patterns)
     found = list(rows.order_by("name"))
@@ -131,7 +152,11 @@ def store_destinations(
 
 
 def store_after_migrate(*, using: str, **kwargs: Any) -> None:
-    """Store the consumers at the end of ``migrate``, which runs before new code enqueues their messages."""
+    """Save the consumers' names and topic patterns in the database when ``migrate`` ends.
+
+    This is a ``post_migrate`` receiver. It ensures that a new consumer gets deliveries as soon as
+    the new code enqueues messages.
+    """
     try:
         consumers = routed_consumers()
     except ImproperlyConfiguredOutbox:

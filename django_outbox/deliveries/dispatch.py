@@ -1,4 +1,4 @@
-"""Decide which deliveries a worker claims next, how many, and when to look again."""
+"""Decide which deliveries a worker claims next, how many it claims, and when it polls again."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ TASK_CONSUMER: Final = "django-tasks"
 SLICE: Final = 0.1
 #: The most deliveries in one claim, unless the consumer takes larger batches.
 MOST_ROWS: Final = 200
-#: A claim is at most this many times larger than the number of deliveries that have been timed.
+#: A claim takes at most this many times the number of deliveries that the consumer has handled so
+#: far in this process. Claims therefore start small, while the handler's speed is unknown.
 _GROWTH: Final = 4
 #: The approximate number of recent deliveries in the average handler time.
 _WINDOW: Final = 20
@@ -39,16 +40,21 @@ _WINDOW: Final = 20
 
 @dataclass(slots=True)
 class Pace:
-    """How much time one consumer takes in this process."""
+    """The measured speed of one consumer's handler in this process.
+
+    It decides how many deliveries are claimed at once, and which consumer is served next.
+    """
 
     used: float = 0.0
-    """The seconds that its handler has run. The consumer with the lowest value is served first."""
+    """The total seconds that the consumer's handler has run. The consumer with the lowest total is
+    next.
+    """
     seconds: float = 0.0
-    """The recent average for one delivery."""
+    """The average number of seconds that the handler recently needed for one delivery."""
     timed: int = 0
 
     def record(self, seconds: float, deliveries: int) -> None:
-        """Note that the handler took this long for this many deliveries."""
+        """Add a measurement: the handler took ``seconds`` for this number of deliveries."""
         self.used += seconds
         self.timed += deliveries
         weight = min(deliveries / min(self.timed, _WINDOW), 1.0)
@@ -56,14 +62,20 @@ class Pace:
 
     @property
     def rows(self) -> int:
-        """Return how many deliveries to claim for a handler that takes one at a time."""
+        """Return how many deliveries to claim at once, so that handling them takes about 0.1
+        seconds.
+
+        This applies to consumers without ``batch``. The result is at least 1.
+        """
         fitting = int(SLICE / self.seconds) if self.seconds else MOST_ROWS
         return max(1, min(fitting, _GROWTH * self.timed, MOST_ROWS))
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Deliveries of one consumer under one lease, in the order in which to handle them."""
+    """The deliveries that one claim has leased for one consumer, in the order in which to handle
+    them.
+    """
 
     consumer: Consumer
     deliveries: Sequence[ClaimedDelivery]
@@ -84,7 +96,10 @@ class Dispatcher:
         consumers: Iterable[Consumer],
         task_queues: Collection[str] = (),
     ) -> None:
-        """Take the consumers to serve, and the queues of Django tasks to serve if not all of them."""
+        """Prepare to claim deliveries for these consumers.
+
+        If ``task_queues`` is not empty, Django tasks are claimed only from those queues.
+        """
         self.store = store
         self.consumers = {each.name: each for each in consumers}
         self.paces = {name: Pace() for name in self.consumers}
@@ -95,43 +110,67 @@ class Dispatcher:
         )
         self._name = f"{socket.gethostname()}:{os.getpid()}"
         self.is_draining = False
-        """Whether the workers are to end once nothing is due."""
+        """Whether the workers will stop as soon as no delivery is due, instead of waiting for more.
+        """
         self._postponed: dict[int, float] = {}
-        """When each delivery was first postponed while draining."""
+        """The monotonic time at which each delivery was first postponed, by id, while
+        ``is_draining`` is set.
+        """
         self.suspect_turn = threading.Lock()
-        """Held while a thread runs a delivery whose last attempt ended with its process.
+        """A lock that a thread holds while it retries a delivery that was running when a process
+        crashed.
 
-        All threads' deliveries are interrupted by one crash. Running them one by one shows which one caused it.
+        One crash interrupts the deliveries of all threads. Retrying them one at a time shows which
+        of them caused it.
         """
         self._turn = threading.Lock()
         self._are_stored = False
         self.pauses = PauseWatch(store.database.alias)
         self._gate = DeliveryGate(store, self.pauses)
         self._is_moving = False
-        """Whether the last search parked or restored deliveries because of a pause, so that there may be more."""
+        """Whether the last search hid deliveries of paused topics or restored some after a pause.
+
+        If so, searching again at once may find more work.
+        """
         self._least_used = 0.0
         self._served: dict[tuple[int, str], float] = {}
-        """When each destination's task queue was last claimed from."""
+        """The monotonic time of the last claim for each (destination id, task queue) pair.
+
+        The queue that has waited longest is served first.
+        """
         self._look_at = 0.0
-        """The monotonic time of the next survey, unless something wakes the process earlier."""
+        """The monotonic time at which to query for due deliveries again, unless a wake-up comes
+        earlier.
+        """
         self._interval = self._shortest
         self._listener: WorkListener | None = None
         self._is_listening = False
         self._checked = 0.0
-        """When the listener's connection was last opened or tested."""
+        """The monotonic time at which the connection that listens for new deliveries was last
+        checked.
+        """
         self._bell: tuple[socket.socket, socket.socket] | None = None
-        """Wakes the thread that waits. It is created, like the listener, by the first wait."""
+        """A socket pair through which ``ring()`` wakes the thread that is waiting for deliveries.
+
+        It is created when a thread first waits.
+        """
 
     def store_consumers(self) -> None:
-        """Store this process's consumers and their patterns, unless that has been done."""
+        """Save the consumers' names and topic patterns in the database, so that relays create
+        deliveries.
+
+        Only the first successful call writes anything.
+        """
         if not self._are_stored:
             store_consumers(using=self.store.database.alias)
             self._are_stored = True
 
     def claim(self, limit: int, timeout: float, skip: Collection[str] = ()) -> Claim | None:
-        """Claim deliveries of a consumer that is not in ``skip``, waiting up to ``timeout`` seconds for some.
+        """Claim up to ``limit`` due deliveries of one consumer, or return None if there are none.
 
-        With a timeout of 0, None proves that nothing could be claimed.
+        Consumers named in ``skip`` are left out. The method waits up to ``timeout`` seconds for a
+        delivery to become due. With a timeout of 0 it always queries the database, so None then
+        means that nothing is due.
         """
         until = monotonic() + timeout
         if not timeout:
@@ -152,7 +191,8 @@ class Dispatcher:
     def postponement(self, delivery: ClaimedDelivery, delay: timedelta) -> timedelta:
         """Return for how long to postpone a delivery whose handler has asked for this delay.
 
-        While draining, a repeated postponement is lengthened, because short ones could keep the drain from ending.
+        This is normally ``delay`` itself. If the workers run only until nothing is due, repeated
+        postponements become longer, because short ones could keep the workers running forever.
         """
         if not self.is_draining:
             return delay
@@ -161,21 +201,29 @@ class Dispatcher:
         return max(delay, timedelta(seconds=1 + 2 * since)) if since else delay
 
     def ring(self) -> None:
-        """Make the next thread look for work at once. Any thread may call this."""
+        """Wake the thread that is waiting for deliveries, so that it queries the database at once.
+
+        Any thread may call this.
+        """
         self._look_at = 0.0
         if self._bell and self._turn.locked():
             with suppress(OSError):  # It is full or closed.
                 self._bell[1].send(b"x")
 
     def close(self) -> None:
-        """Close the listening connection. No thread may be claiming."""
+        """Close the connection that listens for new deliveries. No thread may be claiming at the
+        time.
+        """
         for each in (self._listener, *(self._bell or ())):
             if each is not None:
                 each.close()
         self._listener, self._bell, self._is_listening, self._look_at = None, None, False, 0.0
 
     def _wait(self, until: float) -> bool:
-        """Sleep until it is time to look for work, or at most until ``until``. Return whether it is time."""
+        """Sleep until the next poll or a wake-up, but no later than the monotonic time ``until``.
+
+        Return whether the caller should now query for due deliveries.
+        """
         if self._bell is None:
             self._bell = socket.socketpair()
             for each in self._bell:
@@ -227,7 +275,8 @@ class Dispatcher:
         interval, self._interval = self._interval, min(2 * self._interval, self._longest)
         if self._listener is not None:
             interval = self._longest if self._is_listening else interval
-        # A lane that is due although nothing could be claimed is locked by another transaction.
+        # If deliveries are due although nothing could be claimed, another transaction has locked
+        # them.
         due = min(
             (each.due_in if each.due_in > 0 else self._shortest for each in lanes), default=inf
         )
@@ -238,7 +287,11 @@ class Dispatcher:
         return not is_limited or lane.queue in self._task_queues
 
     def _in_turn(self, lanes: list[Lane]) -> list[Lane]:
-        """Sort the lanes: first the consumer that has had the least time, then the highest priority."""
+        """Sort the groups of due deliveries into the order in which to serve them.
+
+        The consumer whose handler has had the least time comes first. Within a consumer, a higher
+        task priority comes first, and then the task queue that was served longest ago.
+        """
         paces = [self.paces[each.name] for each in lanes]
         for pace in paces:  # An idle consumer does not save up time.
             pace.used = max(pace.used, self._least_used)
@@ -271,6 +324,7 @@ class Dispatcher:
             if size > 0:
                 more = self.store.claim_successors(lane, heads, rows - len(claimed), size, lease)
                 claimed += self._gate.admit(lane, more)
-        # What may kill the process comes last, and the most likely cause comes last of all.
+        # Deliveries that were running during a crash may cause another one, so they are handled
+        # last. The one with the most failures is the last of all.
         claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))
         return Claim(consumer, claimed, began)

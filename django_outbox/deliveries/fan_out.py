@@ -1,4 +1,7 @@
-"""Turn messages into deliveries. Repeating a fan-out changes nothing."""
+"""Create the deliveries of published messages: one for each message and destination.
+
+This step is called the fan-out. Repeating it for the same messages creates no duplicates.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ _relayed: ContextVar[str | None] = ContextVar("django_outbox_relayed", default=N
 
 @contextmanager
 def relaying(alias: str) -> Iterator[None]:
-    """Make ``fan_out_alias`` return this alias inside the block. A relay enters it while it runs."""
+    """Within the block, create deliveries in the database ``alias``.
+
+    A relay uses this so that deliveries are stored in the database whose outbox it reads.
+    """
     token = _relayed.set(alias)
     try:
         yield
@@ -36,16 +42,21 @@ def relaying(alias: str) -> Iterator[None]:
 
 
 def fan_out_alias() -> str:
-    """Return the database from which the running relay reads. Deliveries belong beside their messages."""
+    """Return the alias of the database in which to create deliveries.
+
+    This is the database that the running relay reads, or else the outbox's database.
+    """
     return _relayed.get() or outbox_alias()
 
 
 def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None) -> None:
-    """Create the missing deliveries, in one transaction, and wake the workers.
+    """Create a delivery for each message and each of its destinations, and wake the workers.
 
-    ``pairs``: each message as it was read from the outbox, with the ids of its destinations. Messages of one
-    aggregate are delivered in the order given here.
-    ``using``: the database alias, by default that of ``fan_out_alias``.
+    All deliveries are created in one transaction. Those that already exist are left unchanged.
+
+    :param pairs: Each message as it was read from the outbox, with the ids of its destinations.
+        Messages of one aggregate are delivered in the order given here.
+    :param using: The database alias. The default is the result of ``fan_out_alias()``.
     """
     routes = outbox_settings().routes
     rows: list[NewDelivery] = []
@@ -66,21 +77,25 @@ def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None
 
 
 def ordering_key(aggregate_type: str, aggregate_id: str) -> int:
-    """Return the value of ``Delivery.ordering_key`` for an aggregate.
+    """Return the 64-bit hash of an aggregate that is stored in ``Delivery.ordering_key``.
 
-    It is stored, so the derivation must never change. Two aggregates with the same key only wait for each other.
+    The hash function must never change, because the result is stored. If two aggregates have the
+    same hash, their deliveries wait for each other unnecessarily, which is harmless.
     """
     name = json.dumps([aggregate_type, aggregate_id]).encode()
     return int.from_bytes(blake2b(name, digest_size=8).digest(), signed=True)
 
 
 def stored_queue(name: str) -> str:
-    """Return the value of ``Delivery.queue`` for a task queue."""
+    """Return the name of a Django task queue, shortened if necessary to fit ``Delivery.queue``."""
     return fitted(name, _QUEUE_LENGTH)
 
 
 def _lane_of(message: Message) -> tuple[str, int]:
-    """Return the queue and the niceness. Only Django tasks have them."""
+    """Return the queue name and the negated priority of a Django task message.
+
+    For any other message, return an empty string and 0.
+    """
     if not message.topic.startswith(_TASKS):
         return "", 0
     call = json.loads(message.body)

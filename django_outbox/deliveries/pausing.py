@@ -1,4 +1,4 @@
-"""Keep a claim of deliveries from returning those of paused topics."""
+"""Keep workers and relays from handling the deliveries of paused topics."""
 
 from __future__ import annotations
 
@@ -16,10 +16,17 @@ class DeliveryGate:
         self._store, self._watch = store, watch
         self._restored_after: tuple[int, ...] = ()
         self.has_parked = False
-        """Whether the last call of ``admit`` has made room for other deliveries, so that another claim is useful."""
+        """Whether the last ``admit()`` moved paused deliveries out of the way of later claims.
+
+        If so, claiming again at once may find other deliveries.
+        """
 
     def admit(self, lane: Lane, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
-        """Release and park the deliveries of paused topics, release their successors, and return the others."""
+        """Return the claimed deliveries that may be handled, leaving out those of paused topics.
+
+        The paused deliveries, and later ones of the same aggregates, are released. The paused ones
+        also get a due time in the far future, so that they are not claimed again during the pause.
+        """
         self.has_parked = False
         topics = self._watch.paused.topics
         if topics.is_nothing:
@@ -38,7 +45,10 @@ class DeliveryGate:
         return [each for each in claimed if each not in held]
 
     def restore(self) -> bool:
-        """Restore some deliveries if a pause has ended. Return whether there were any."""
+        """Make a chunk of paused deliveries due again if their pause has ended.
+
+        Return whether any delivery was restored.
+        """
         ended, database = self._watch.paused.ended, self._store.database
         if not ended or ended == self._restored_after:
             return False

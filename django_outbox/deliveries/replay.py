@@ -1,4 +1,8 @@
-"""Deliver messages again. The unique key of a finished delivery would make a second fan-out do nothing."""
+"""Replay messages on the database transport.
+
+A message has at most one delivery for each destination, so its finished deliveries have to be
+deleted or reset before it can be delivered again.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,9 @@ from django_outbox.models import (
 
 
 def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
-    """Let the next fan-out of these messages reach their consumers and publishers again.
+    """Delete or reset the messages' finished deliveries, so that a replay delivers them again.
+
+    This applies to deliveries to consumers and to publishers.
 
     Cancelled deliveries stay cancelled, and other kinds of destinations, such as webhooks, are left alone.
     """
@@ -32,7 +38,10 @@ def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
 
 
 def deliver_again(messages: Sequence[Message], destination_id: int, using: str) -> set[UUID]:
-    """Give one destination an open delivery of each message. Return the ids of the messages that still exist."""
+    """Replay the messages to one destination, by giving it a new or reset delivery of each.
+
+    Return the ids of the messages that are still in the outbox. The others are skipped.
+    """
     database = database_for(using)
 
     def deliver() -> set[UUID]:

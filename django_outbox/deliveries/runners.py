@@ -23,16 +23,22 @@ __all__ = ["Runner", "register_runner"]
 
 
 class Runner(Protocol):
-    """A loop that works on the outbox's database."""
+    """The interface of a loop that shares a process with others, such as a relay or a set of
+    workers.
+    """
 
     def run(self, stop: Stop) -> object:
-        """Work until ``stop`` is set, waiting out outages. An exception stops the whole process."""
+        """Do the runner's work until ``stop`` is set, and keep trying during outages.
+
+        If this method raises an exception, the whole process stops.
+        """
 
     def run_due(self, stop: Stop) -> int:
-        """Do the work that is due now and return. Return how many messages were attempted."""
+        """Do the work that is due now, and return the number of messages that were attempted."""
 
 
-#: Takes the alias of the outbox's database, and returns None if there is nothing to run.
+#: A function that takes the alias of the outbox's database and returns a ``Runner``, or None if
+#: there is nothing to run.
 RunnerFactory: TypeAlias = Callable[[str], Runner | None]
 _factories: dict[str, RunnerFactory] = {}
 
@@ -48,12 +54,18 @@ def register_runner(name: str, factory: RunnerFactory) -> None:
 
 
 def registered_runners(alias: str) -> list[Runner]:
-    """Create the runners that apps have registered."""
+    """Return a new ``Runner`` for this database from each factory passed to ``register_runner``.
+
+    Factories that return None are skipped.
+    """
     return [runner for factory in _factories.values() if (runner := factory(alias)) is not None]
 
 
 def drain_together(runners: Sequence[Runner], stop: Stop) -> list[int]:
-    """Let the runners take turns in this thread until none has work. Return the number of messages of each."""
+    """Call each runner's ``run_due()`` in rotation, in this thread, until none of them finds work.
+
+    Return how many messages each runner has attempted.
+    """
     counts, idle, turn = [0] * len(runners), 0, 0
     while idle < len(runners) and not stop.is_set:
         count = runners[turn].run_due(stop)
@@ -91,7 +103,10 @@ def in_parallel(calls: Sequence[Callable[[], object]], stop: Stop) -> None:
 
 
 def start_thread(work: Callable[[], object], name: str) -> threading.Thread:
-    """Start a thread that has the caller's tenant and context variables, and closes its connections at its end."""
+    """Run ``work`` in a new daemon thread that inherits the caller's tenant and context variables.
+
+    The thread closes its database connections when it ends. Return the thread.
+    """
     hook = configured()
     tenant = None if hook is None else hook.current()
 

@@ -1,13 +1,17 @@
-"""The statements that create, claim and settle deliveries. ``vendors`` has what differs between databases.
+"""The SQL that creates and claims deliveries and records their outcome.
 
-A *lane* is the pending deliveries of one destination, task queue and priority. A worker first surveys the lanes,
-which reads one index entry for each, and then claims from one of them. Neither step reads deliveries that are
-blocked, are backing off or belong to another lane.
+``vendors`` has the parts that differ between databases.
 
-Of the deliveries with one destination and ordering key, only the first is pending and the others are blocked. A
-settle does not touch the successor, because it runs in the handler's transaction. It sets ``may_unblock`` on its
-own row, and the next claim calls ``unblock``. Both ``unblock`` and ``insert`` lock the destination's row, so a
-successor that is inserted while its predecessor is settled is seen by at least one of them.
+A *lane* is the set of pending deliveries that have the same destination, task queue and priority. A
+worker first lists the lanes, which reads one index entry for each, and then claims from one of
+them. Neither step reads deliveries that are blocked, are waiting for a retry or belong to another
+lane.
+
+Of the deliveries with the same destination and ordering key, only the first is pending and the
+others are blocked. Finishing a delivery does not update the next one, because it happens in the
+handler's transaction. It sets ``may_unblock`` on its own row instead, and the next claim calls
+``unblock``. Both ``unblock`` and ``insert`` lock the destination's row. So if a delivery is
+inserted while the previous one is being finished, at least one of the two methods sees both.
 """
 
 from __future__ import annotations
@@ -52,33 +56,42 @@ class Statement(NamedTuple):
 
 
 class Lane(NamedTuple):
-    """The pending deliveries of one destination, task queue and priority."""
+    """A group of pending deliveries that have the same destination, task queue and priority.
+
+    One claim takes deliveries from only one such group.
+    """
 
     destination_id: int
     name: str
     queue: str
     niceness: int
     due_in: float
-    """Seconds until its first delivery may be claimed. Zero or less means now."""
+    """The seconds until the group's first delivery is due. Zero or less means that it is due now.
+    """
 
 
 class Survey(NamedTuple):
-    """What a worker could do next."""
+    """The work that is waiting for a worker: groups of pending deliveries, and deliveries to
+    unblock.
+    """
 
     lanes: list[Lane]
     to_unblock: list[int]
-    """The ids of the destinations that need a call of ``unblock``."""
+    """The ids of the destinations for which ``DeliveryStore.unblock()`` must be called.
+
+    One of their deliveries has finished, so the next one of its aggregate may proceed.
+    """
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ClaimedDelivery:
-    """A delivery under a lease."""
+    """A delivery that a worker or a relay has leased, together with its message."""
 
     id: int
     token: UUID
     destination_id: int
     failures: int
-    """The attempts that were counted before this claim."""
+    """The number of failed attempts that were counted before this claim."""
     ordering_key: int | None
     blocks_when_dead: bool
     was_interrupted: bool
@@ -87,30 +100,32 @@ class ClaimedDelivery:
     """Seconds since the delivery was created."""
     has_successor: bool
     message: Message | None = field(repr=False)
-    """None if the message is no longer in the outbox."""
+    """The message to deliver, or None if it is no longer in the outbox."""
 
 
-#: Rows whose ``may_unblock`` is cleared in one transaction.
+#: The maximum number of finished deliveries that one ``unblock()`` transaction processes.
 UNBLOCK_ROWS: Final = 1000
-#: Longer delays are cut to this, so that the due time fits every database's column.
+#: The longest retry delay. A longer one is shortened, so that the due time fits every database's
+#: column.
 _LONGEST_DELAY: Final = timedelta(days=36_500)
-#: Marks the place of the condition on ids in a formatted statement.
+#: A placeholder in SQL templates, which is replaced with the condition that selects rows by id.
 IDS: Final = "<ids>"
 
 FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
-#: A row that is still marked as running when it is claimed was left by a worker that died.
-#: MySQL reads what it has just assigned, so the order matters.
+#: The SQL assignments that lease a delivery. A row that is still marked as running was left by a
+#: worker that died. Keep their order, because MySQL lets later assignments see earlier ones.
 TAKE: Final = """
 was_interrupted = (was_interrupted OR is_running), is_running = FALSE,
 lease_token = %s, lease_expires_at = {later}, leased_by = %s
 """
-#: The id of the first delivery with the status, among those with the destination and ordering key of ``anchor``.
+#: A subquery for the id of the first delivery that meets ``condition``, among those with the same
+#: destination and ordering key as the row ``anchor``.
 FIRST: Final = """(
     SELECT id FROM {table} {order_index}
     WHERE destination_id = anchor.destination_id AND ordering_key = anchor.ordering_key AND {condition}
     ORDER BY {first_by} LIMIT 1
 )"""
-#: The blocked delivery that may proceed, for each ordering key that has one.
+#: A query that finds, for each given ordering key, the blocked delivery that no longer has to wait.
 NEXT: Final = """
 SELECT next_id, ordering_key FROM (
     SELECT anchor.ordering_key, {first_blocked} AS next_id, {first_pending} AS pending_id,
@@ -213,12 +228,15 @@ ORDER BY {{flagged_order}} LIMIT {UNBLOCK_ROWS} {{skip_locked}}
 """
 _CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
 _INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {on_conflict}"
-#: Parts of one UNION. SQLite allows 500.
+#: The maximum number of SELECT statements in one UNION. SQLite allows 500.
 _UNION_PARTS: Final = 200
 
 
 class DeliveryStore(ABC):
-    """The deliveries in one database. Every method uses the calling thread's connection."""
+    """Creates, claims and updates the deliveries in one database.
+
+    Every method uses the calling thread's connection.
+    """
 
     def __init__(self, database: Database) -> None:
         self.database = database
@@ -252,7 +270,11 @@ class DeliveryStore(ABC):
         cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
 
     def unblock(self, destination_id: int) -> bool:
-        """Make the deliveries pending whose predecessor has finished. Return whether there may be more to do."""
+        """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
+
+        One call handles a limited number for this destination. Return whether another call is
+        needed.
+        """
 
         def unblock() -> bool:
             with self._transaction() as cursor:
@@ -270,12 +292,18 @@ class DeliveryStore(ABC):
         return self.database.retrying(unblock)
 
     def _promote(self, cursor: CursorWrapper, keys: Collection[tuple[int, int]]) -> set[int]:
-        """Make the next delivery of each key pending. Return the keys whose next delivery is locked."""
+        """Make the first blocked delivery of each aggregate pending, unless an earlier one still
+        blocks it.
+
+        ``keys`` has (destination id, ordering key) pairs. Return the ordering keys whose delivery
+        was skipped because another transaction has locked it.
+        """
         cursor.execute(self._sql(NEXT), [json.dumps(list(keys))])
         wanted: dict[int, int] = dict(cursor.fetchall())
         if not wanted:
             return set()
-        # Whoever cancels a delivery may hold it for a whole request, and the fan-out waits for this transaction.
+        # A transaction that cancels a delivery may lock it for a whole request. Do not wait for it,
+        # because the creation of new deliveries waits for this transaction.
         locked = [row_id for (row_id,) in self._on(cursor, _LOCK_BLOCKED, wanted).fetchall()]
         if locked:
             self._on(cursor, _PROMOTE, locked)
@@ -285,13 +313,18 @@ class DeliveryStore(ABC):
         return {row_id for (row_id,) in self._on(cursor, LOCK_DESTINATIONS, ids).fetchall()}
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
-        """Return the lanes of these destinations that have a delivery without a lease. Writes nothing."""
+        """Find out which of the named destinations have work, without writing anything.
+
+        The result lists each group of pending, unleased deliveries with the same destination, task
+        queue and priority. It also lists the destinations for which ``unblock()`` must be called.
+        """
         with self.database.connection.cursor() as cursor:
             cursor.execute(self._sql(_DESTINATIONS), [kind])
             found = {row[0]: row for row in cursor.fetchall() if row[1] in names}
             lanes: list[Lane] = []
             parts = [(self._sql(_FIRST_OF_LANE, after="TRUE"), [each]) for each in found]
-            # With one condition for both, the databases would read the whole lane to find its end.
+            # If one condition covered both the next priority and the next queue, the databases
+            # would read all deliveries of a group to find its end.
             next_priority = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness > %s")
             next_queue = self._sql(_FIRST_OF_LANE, after="queue > %s")
             queues: set[tuple[int, str]] = set()
@@ -308,7 +341,12 @@ class DeliveryStore(ABC):
         return Survey(sorted(lanes), [each for each, row in found.items() if row[3] is not None])
 
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        """Lease up to ``rows`` due deliveries of the lane, or ``size`` bytes, and return them sorted by id."""
+        """Lease due deliveries of one destination, task queue and priority, and return them sorted
+        by id.
+
+        At most ``rows`` deliveries are taken. Their messages total at most ``size`` bytes, unless
+        the first one alone is larger.
+        """
 
         def claim() -> list[ClaimedDelivery]:
             with self._transaction() as cursor:
@@ -321,10 +359,13 @@ class DeliveryStore(ABC):
     def claim_successors(
         self, lane: Lane, heads: Sequence[ClaimedDelivery], rows: int, size: int, lease: Lease
     ) -> list[ClaimedDelivery]:
-        """Lease the blocked deliveries that directly follow ``heads``, which are under the same lease.
+        """Lease the next deliveries of the aggregates whose first deliveries, ``heads``, were just
+        claimed.
 
-        They stay blocked. The caller must handle those of one ordering key in order, and release the rest of
-        them if one does not finish.
+        This lets one claim take several messages of the same aggregate.
+
+        The additional deliveries keep the status ``blocked``. The caller must handle those of one
+        aggregate in order, and release the rest of them if one does not finish.
         """
         keys = [(lane.destination_id, each.ordering_key) for each in heads[:rows]]
         sql = self._sql(_SUCCESSORS, rows=rows // len(keys))
@@ -350,10 +391,13 @@ class DeliveryStore(ABC):
         return claimed_deliveries(self._on(cursor, _READ, ids).fetchall(), lease.token)
 
     def start(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
-        """Commit that the handler starts on these deliveries. Return False if a lease was lost.
+        """Mark the deliveries as started, before their handler is called.
 
-        A single delivery has its attempt counted now, so that it counts even if the process dies. In a batch
-        nobody could tell which delivery caused that, so nothing is counted.
+        Return False if the lease on any of them was lost.
+
+        A single delivery has its attempt counted now, so that it counts even if the process dies.
+        For a batch, no attempt is counted yet, because it would be unknown which delivery had
+        caused a crash.
         """
         count = self.database.retrying(
             lambda: self._change(START, deliveries, attempt_of(deliveries))
@@ -361,7 +405,9 @@ class DeliveryStore(ABC):
         return count == len(deliveries)
 
     def start_unlocked(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
-        """Start the deliveries like ``start``, but skip locked ones. Return the ids of those that have started.
+        """Mark the deliveries as started, except those that another transaction has locked.
+
+        Return the ids of the deliveries that were marked.
 
         A transaction that cancels a delivery, or relies on it for a ``Unique`` key, locks it until it ends.
         """
@@ -374,10 +420,14 @@ class DeliveryStore(ABC):
         *,
         after: Statement | None = None,
     ) -> tuple[bool, bool]:
-        """Mark the deliveries as done and ``then_start`` as started, in the caller's transaction if there is one.
+        """Mark the deliveries as done, in the caller's transaction if one is open.
 
-        Return whether all deliveries still had their lease, and whether ``then_start`` did. If the first is
-        False, roll the transaction back. The statement ``after`` runs first, in the same round trip if possible.
+        ``then_start`` is a further delivery to mark as started at the same time, which saves a
+        commit. ``after`` is a SQL statement to run before both changes.
+
+        Return two flags: whether all ``deliveries`` still had their lease, and whether
+        ``then_start`` was started. If the first is False, the caller must roll the transaction
+        back.
         """
         if after:
             self.execute(after)
@@ -387,7 +437,7 @@ class DeliveryStore(ABC):
         return True, bool(self.start_unlocked([then_start]))
 
     def execute(self, statement: Statement) -> None:
-        """Run a statement by itself."""
+        """Run a SQL statement immediately, on this thread's connection."""
         with self.database.connection.cursor() as cursor:
             cursor.execute(*statement)
 
@@ -417,7 +467,8 @@ class DeliveryStore(ABC):
         return self.database.retrying(lambda: self._change(_END, [delivery], *params)) == 1
 
     def release(self, deliveries: Sequence[ClaimedDelivery]) -> list[ClaimedDelivery]:
-        """End the lease of those deliveries that have not started, and wake the workers.
+        """Give back claimed deliveries that have not started, and wake the workers so that they
+        claim them.
 
         Return the deliveries that were skipped because another transaction has locked them.
         """
@@ -429,7 +480,8 @@ class DeliveryStore(ABC):
         return [each for each in skipped if each.id in held]
 
     def undo_start(self, delivery: ClaimedDelivery, *, was_called: bool = False) -> None:
-        """Take back the start of a delivery that has no result, so that no attempt is counted.
+        """Remove the started mark from a delivery that has no outcome, so that no attempt is
+        counted.
 
         With ``was_called``, its handler may have run, so the delivery can no longer be cancelled.
         """
@@ -442,7 +494,7 @@ class DeliveryStore(ABC):
         self.database.retrying(lambda: self._change(_EXTEND, deliveries, seconds))
 
     def held(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
-        """Return the ids of the deliveries that still have their lease."""
+        """Return the ids of the deliveries whose row still has this claim's lease token."""
         with self.database.connection.cursor() as cursor:
             ids = [each.id for each in deliveries]
             self._on(cursor, _HELD, ids, after=[deliveries[0].token.hex])
@@ -452,16 +504,28 @@ class DeliveryStore(ABC):
         """Wake sleeping workers when the current transaction commits, if the database can do that."""
 
     def listener(self) -> WorkListener | None:
-        """Return a new listener that ``wake`` wakes, or None if workers have to poll."""
+        """Return a new listener with which a worker can sleep until ``wake()`` is called.
+
+        Return None if the database has no notifications, so that workers have to poll.
+        """
         return None
 
     @property
     def can_settle_with_effect(self) -> bool:
-        """Whether a handler's transaction can update a row whose lease was extended after it began."""
+        """Whether a delivery can be marked as done in the same transaction as its handler's
+        changes.
+
+        That needs READ COMMITTED, because another thread may extend the lease after the transaction
+        began.
+        """
         return True
 
     def _change(self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any) -> int:
-        """Run an UPDATE that is fenced by the deliveries' common lease, and return the number of rows."""
+        """Run an UPDATE on those deliveries that still have their lease, and return the number of
+        rows.
+
+        All deliveries must come from the same claim.
+        """
         with self.database.connection.cursor() as cursor:
             ids, token = [each.id for each in deliveries], deliveries[0].token.hex
             return int(self._on(cursor, sql, ids, *params, after=[token]).rowcount)
@@ -469,7 +533,10 @@ class DeliveryStore(ABC):
     def _change_unlocked(
         self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any
     ) -> set[int]:
-        """Run a fenced UPDATE without waiting for locks. Return the ids that had their lease and no lock."""
+        """Run an UPDATE on those deliveries that still have their lease and are not locked.
+
+        Return their ids. The method never waits for a lock.
+        """
         ids, token = [each.id for each in deliveries], [deliveries[0].token.hex]
 
         def change() -> set[int]:
@@ -490,7 +557,11 @@ class DeliveryStore(ABC):
         *params: Any,
         after: Sequence[Any] = (),
     ) -> CursorWrapper:
-        """Run a statement for these ids. ``params`` come before the ids in it, and ``after`` behind them."""
+        """Run a SQL template on the rows with these ids, and return the cursor.
+
+        ``params`` has the parameters that come before the condition on the ids, and ``after`` has
+        those that follow it.
+        """
         listed = f"id IN ({', '.join(map(str, ids))})"
         cursor.execute(self._sql(sql).replace(IDS, listed), [*params, *after])
         return cursor
@@ -549,19 +620,27 @@ class DeliveryStore(ABC):
 
 
 def attempt_of(deliveries: Sequence[ClaimedDelivery]) -> int | None:
-    """Return the number of the attempt on a single delivery, or None for a batch."""
+    """Return the attempt number to store when these deliveries start or finish.
+
+    It is None for several deliveries, because no attempt is counted for a whole batch.
+    """
     return deliveries[0].failures + 1 if len(deliveries) == 1 else None
 
 
 def ordering_keys(rows: Sequence[NewDelivery]) -> list[tuple[int, int]]:
-    """Return the distinct pairs of destination id and ordering key."""
+    """Return the distinct (destination id, ordering key) pairs of the ordered deliveries in
+    ``rows``.
+    """
     return list(
         {(row.destination_id, row.ordering_key) for row in rows if row.ordering_key is not None}
     )
 
 
 def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[ClaimedDelivery]:
-    """Turn rows of ``CLAIMED`` and ``MESSAGE_COLUMNS`` into deliveries, sorted by id."""
+    """Convert the rows that a claim returned to ``ClaimedDelivery`` objects, sorted by id.
+
+    Each row has the columns of ``CLAIMED``, followed by ``MESSAGE_COLUMNS``.
+    """
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
     found = [(row[0], row[2] + 1, 0, None, "", *row[9:]) for row in by_id.values() if row[9]]
@@ -596,7 +675,10 @@ def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> lis
 
 
 def _within(rows: Sequence[Sequence[Any]], size: int) -> list[int]:
-    """Return the ids of the first rows whose sizes add up to at most ``size``, and at least one."""
+    """Return the ids of as many of the first (id, size) rows as fit into ``size`` bytes.
+
+    The first row is always included.
+    """
     ids: list[int] = []
     for row in rows:
         size -= row[1]
@@ -607,7 +689,11 @@ def _within(rows: Sequence[Sequence[Any]], size: int) -> list[int]:
 
 
 def _without_gaps(successors: Sequence[Sequence[Any]], available: set[int]) -> list[int]:
-    """Return the ids that are available and do not follow an unavailable one with the same ordering key."""
+    """Return the ids of the deliveries that can be claimed without breaking their aggregate's
+    order.
+
+    A delivery must be in ``available``, and so must every earlier one with the same ordering key.
+    """
     ids, stopped = [], set()
     for row_id, _size, key, _is_free in successors:
         if row_id in available and key not in stopped:

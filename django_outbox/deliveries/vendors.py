@@ -1,4 +1,4 @@
-"""What the statements for deliveries need on each database."""
+"""The subclasses of ``DeliveryStore`` for SQLite, MySQL and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _IN_ORDER_INDEX: Final = "(status = 'pending' OR status = 'blocked' OR status = 
 
 
 def store_for(alias: str | None = None) -> DeliveryStore:
-    """Return the deliveries of this database, by default the outbox's.
+    """Return the ``DeliveryStore`` for this database alias. The default is the outbox's database.
 
     Raises ``ImproperlyConfiguredOutbox`` if the database cannot hold deliveries.
     """
@@ -69,7 +69,7 @@ def _store(database: Database) -> DeliveryStore:
 
 
 class SQLiteStore(DeliveryStore):
-    """SQLite has one writer at a time, so no row has to be locked."""
+    """The ``DeliveryStore`` for SQLite. It locks no rows, because SQLite has one writer at a time."""
 
     def _dialect(self) -> dict[str, str]:
         return {
@@ -97,7 +97,11 @@ class SQLiteStore(DeliveryStore):
 
 
 class MySQLStore(DeliveryStore):
-    """MySQL and MariaDB lock every row that a statement reads, so each statement names its index."""
+    """The ``DeliveryStore`` for MySQL and MariaDB.
+
+    These databases lock every row that a writing statement reads, so each statement names the index
+    to use.
+    """
 
     def _dialect(self) -> dict[str, str]:
         return {
@@ -125,9 +129,10 @@ class MySQLStore(DeliveryStore):
         return compat.is_read_committed(self.database.connection)
 
 
-# Settings for one transaction. Indexes are walked in their order whatever the statistics say, because those of
-# a queue are always out of date. The commit does not wait for the disk: a lost claim is repeated, and a lost
-# fan-out takes the relay's later stamp with it, so it is repeated too.
+# The settings for one transaction on deliveries. They make the planner use indexes, because the
+# statistics of a queue table are always out of date. The commit does not wait for the disk. If a
+# crash loses a claim, the claim is repeated. If it loses new deliveries, it also loses the later
+# update that marks their messages as published, so the relay creates them again.
 _SETTINGS: Final = f"""
 SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('idle_in_transaction_session_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
@@ -135,8 +140,9 @@ SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
     set_config('plan_cache_mode', 'force_generic_plan', TRUE), set_config('synchronous_commit', 'off', TRUE)
 """
-# In a handler's transaction. Planning takes longer than the statement, so the plan is kept, and it must still
-# be right after a small table has grown. The statement itself resets both settings.
+# The settings for the statement that finishes a delivery in its handler's transaction. Planning
+# takes longer than running it, so the plan is reused, and must stay efficient after a small table
+# has grown. The statement itself resets both settings.
 _BY_ID: Final = ("SET LOCAL enable_seqscan = off", "SET LOCAL plan_cache_mode = force_generic_plan")
 _READ_COMMITTED: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 _ANY_ID: Final = "id = ANY(%s::bigint[])"
@@ -215,7 +221,11 @@ _MESSAGE_AS: Final = {
 
 
 class PostgreSQLStore(DeliveryStore):
-    """On PostgreSQL each step between a commit and its handler is one round trip of prepared statements."""
+    """The ``DeliveryStore`` for PostgreSQL.
+
+    To keep latency low, creating, claiming, starting and finishing deliveries each take one round
+    trip of prepared statements.
+    """
 
     def __init__(self, database: Database) -> None:
         super().__init__(database)
@@ -357,6 +367,9 @@ def _array(ids: Collection[int]) -> str:
 
 
 def _fenced(deliveries: Sequence[ClaimedDelivery]) -> list[Any]:
-    """Return the parameters of ``START`` and ``FINISH``."""
+    """Return the parameters for the ``START`` and ``FINISH`` statements.
+
+    They are the attempt number, the deliveries' ids and their lease token.
+    """
     ids = _array([each.id for each in deliveries])
     return [attempt_of(deliveries), ids, deliveries[0].token.hex]

@@ -1,4 +1,4 @@
-"""Run workers in the threads of one process, on deliveries or on any other source."""
+"""Run several workers in one process, each in its own thread."""
 
 from __future__ import annotations
 
@@ -21,23 +21,30 @@ from django_outbox.transports import Worker
 if TYPE_CHECKING:
     from django_outbox.relay.process import Stop
 
-#: A handler that has run for this many seconds counts as occupying its thread.
+#: A thread counts as stuck once its handler has run for this many seconds. If all threads are
+#: stuck, a spare thread serves the other consumers.
 OCCUPIED_AFTER: Final = 2.0
 
 
 class Workers:
-    """A runner for one or more workers, of which the first uses the calling thread."""
+    """Runs one or more workers in parallel. The first runs in the calling thread, the others in new
+    ones.
+    """
 
     def __init__(self, workers: Sequence[Worker], max_messages: int | None = None) -> None:
-        """Take the workers, and the number of messages after which they stop the process."""
+        """Prepare to run the workers. They stop after handling ``max_messages`` messages between
+        them.
+        """
         self.workers = workers
         self.count = 0
-        """The number of messages in the runs that have ended."""
+        """The total number of messages handled in all finished calls of ``run()`` and
+        ``run_due()``.
+        """
         self._max_messages = inf if max_messages is None else max_messages
 
     @property
     def is_spent(self) -> bool:
-        """Return whether ``max_messages`` has been reached."""
+        """Return whether the workers have handled ``max_messages`` messages and should stop."""
         return self.count >= self._max_messages
 
     def run(self, stop: Stop) -> None:
@@ -69,7 +76,9 @@ class Workers:
 
 
 class _Budget:
-    """A stop that is also set once the workers together have handled a number of messages."""
+    """A stop flag that also counts as set once the workers have together handled a number of
+    messages.
+    """
 
     def __init__(self, stop: Stop, workers: Sequence[Worker], messages: int) -> None:
         self._stop, self._messages = stop, messages
@@ -84,7 +93,7 @@ class _Budget:
 
 
 class DeliveryWorkers(Workers):
-    """A runner for the deliveries of some consumers."""
+    """Runs the given consumers on their deliveries in the database, in one or more threads."""
 
     def __init__(
         self,
@@ -116,7 +125,12 @@ class DeliveryWorkers(Workers):
             self._spare.append(Worker(source, consumers))
 
     def store_consumers(self) -> None:
-        """Store the consumers before a relay of this process fans out. After an error, the workers do it."""
+        """Save the consumers' names and topic patterns, so that a relay creates deliveries for
+        them.
+
+        Call this before a relay starts in this process. A database error is ignored, because the
+        workers try again.
+        """
         with serving(self._alias), suppress(DatabaseError):
             self._dispatcher.store_consumers()
 
@@ -138,9 +152,10 @@ class DeliveryWorkers(Workers):
             yield
 
     def _not_for_spare(self) -> Collection[str]:
-        """Return the consumers that the spare thread must skip.
+        """Return the names of the consumers for which the spare thread must not claim deliveries.
 
-        One consumer that hangs would soon occupy every thread. The spare thread then serves the others.
+        A consumer that hangs would soon occupy every regular thread. Only then does the spare
+        thread work, and only for the other consumers. At any other time, all names are returned.
         """
         calls = [each.busy_with for each in self._sources]
         if all(call and call[1] > OCCUPIED_AFTER for call in calls):

@@ -144,7 +144,8 @@ def find_result(result_id: str) -> TaskResult[..., Any]:
     # A tenant must not read another tenant's arguments and results from a shared outbox.
     if message is None or (tenant and message.headers.get(TENANT_HEADER, tenant) != tenant):
         raise TaskResultDoesNotExist(result_id)
-    # The delivery is read first. If the task ends between the two queries, the run then has the result.
+    # The delivery is read first. If the task ends between the two queries, the TaskRun row then has
+    # the result.
     delivery = delivery_of(message_id)
     run = TaskRun.objects.using(_alias()).filter(message_id=message_id).first()
     status = _status(message, run, getattr(delivery, "task_status", None))
@@ -293,7 +294,12 @@ def run_task(message: Message) -> Processed:
 
 
 def _is_recorded_by_delivery(message: Message) -> bool:
-    """Return whether this is a first attempt that can write its ``TaskRun`` together with its result."""
+    """Return whether the task can run without first committing a ``TaskRun`` with the status
+    ``RUNNING``.
+
+    That is possible for the first attempt of an atomic task on the database transport. The delivery
+    shows that the task is running, so the ``TaskRun`` is written only once, with the result.
+    """
     delivery = running_delivery(message)
     if delivery is None or delivery.was_attempted or _alias() != outbox_alias():
         return False
@@ -324,7 +330,10 @@ def _unsaved_run(message: Message) -> TaskRun:
 
 
 def _stored_run(message: Message, worker: str = "") -> TaskRun | None:
-    """Return the task's run. If only its delivery has recorded the first attempt, store that first."""
+    """Return the task's ``TaskRun`` row, or None if the task was never attempted.
+
+    If only the task's delivery has recorded the first attempt, create the row from the delivery.
+    """
     runs = TaskRun.objects.using(_alias()).filter(message_id=message.id)
     if (run := runs.first()) is not None:
         return run
@@ -339,7 +348,10 @@ def _worker_id() -> str:
 
 
 def _run(message: Message, run: TaskRun) -> Processed:
-    """Make one attempt, store its outcome, and raise the task's exception again."""
+    """Run the task once, and store its result or its error in the ``TaskRun``.
+
+    If the task raises an exception, it is raised again after it has been stored.
+    """
     __traceback_hide__ = True
     error: BaseException | None = None
     try:
@@ -367,8 +379,8 @@ def _run(message: Message, run: TaskRun) -> Processed:
 def _require_key_provider(message: Message) -> None:
     """Raise an error if the arguments are encrypted and the encryption key provider is down.
 
-    This is checked before a run is recorded. Any other problem with the encryption keys occurs
-    during the attempt and is stored in the task's result.
+    This is checked before the attempt is recorded. Any other problem with the encryption keys
+    occurs during the attempt and is stored in the task's result.
     """
     __traceback_hide__ = True
     if isinstance(message.payload, dict) and is_wrapper(message.payload.get("arguments")):
@@ -403,7 +415,11 @@ def _given_up(reason: str) -> dict[str, str]:
 
 
 def _begin(message: Message) -> TaskRun | None:
-    """Commit the status ``RUNNING`` and return the run, or None if the task already succeeded."""
+    """Record that an attempt starts, by committing the task's ``TaskRun`` with the status
+    ``RUNNING``.
+
+    Return that row, or None if the task has already succeeded.
+    """
     runs = TaskRun.objects.using(_alias())
     worker, delivery = _worker_id(), running_delivery(message)
     if delivery is not None and delivery.was_interrupted:
@@ -434,9 +450,11 @@ def _begin(message: Message) -> TaskRun | None:
     return run if is_new_attempt else None
 
 
-#: Calls the task that is being attempted, and stores its return value.
+#: The function that calls the current task and stores its return value. ``_IN_TRANSACTION`` runs
+#: it.
 _effect: ContextVar[Callable[[], None]] = ContextVar("django_outbox_task")
-#: Runs an atomic task in the transaction of its inbox row. Creating a consumer for each task would be slow.
+#: A consumer whose handler runs the current task, so that the task commits together with its inbox
+#: row. All tasks share it, because creating a consumer for each would be slow.
 _IN_TRANSACTION: Final = Consumer(name=CONSUMER, handler=lambda _: _effect.get()(), open=False)
 
 
@@ -524,7 +542,7 @@ def _is_given_up(message: Message, failed: Failed) -> bool:
 
 
 def _send_task_finished(message: Message, run: TaskRun) -> None:
-    # There is no result where the task cannot be imported or its key is missing.
+    # No result can be built if the task cannot be imported or the key for its arguments is missing.
     with suppress(Exception):
         result = _result_of(message, run)
         notify(signals.task_finished, type(result.task.get_backend()), task_result=result)

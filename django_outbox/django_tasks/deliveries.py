@@ -1,4 +1,4 @@
-"""What the delivery of a task knows about its result.
+"""Read and store the results of Django tasks that run on the database transport.
 
 On the database transport, the delivery records that the task's first attempt is running. The ``TaskRun`` row is
 therefore written only when that attempt ends, and a task that succeeds at once needs one transaction.
@@ -21,7 +21,7 @@ from django_outbox.deliveries.source import write_with_settle
 from django_outbox.deliveries.store import Statement
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
 
-#: Stands in ``worker_ids`` for a worker that died before it could store its id.
+#: The entry in ``TaskRun.worker_ids`` for a worker that died before it could store its id.
 UNKNOWN_WORKER = "unknown"
 
 _SUCCEED = """
@@ -56,7 +56,11 @@ def delivery_of(message_id: UUID) -> Delivery | None:
 
 
 def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> TaskRun | None:
-    """Return an unsaved run for the delivery's first attempt, or None if there has been none."""
+    """Build an unsaved ``TaskRun`` that describes the first attempt, as the task's delivery
+    recorded it.
+
+    Return None if there is no delivery or it was never attempted.
+    """
     if delivery is None or delivery.started_at is None:
         return None
     return TaskRun(
@@ -69,7 +73,11 @@ def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> 
 
 
 def store_success(database: Database, delivery_id: int, worker: str, return_value: str) -> None:
-    """Write the result of a first attempt at the end of its transaction. ``return_value`` is JSON text."""
+    """Store a successful ``TaskRun`` for a task's first attempt, just before its transaction
+    commits.
+
+    ``return_value`` is JSON text.
+    """
     params = [json.dumps([worker]), return_value, delivery_id]
     write_with_settle(Statement(_statement(database), params))
 
@@ -78,7 +86,8 @@ def store_success(database: Database, delivery_id: int, worker: str, return_valu
 def _statement(database: Database) -> str:
     now, params = sql_of_now(database.connection)
     assert not params  # noqa: S101 - the clock is a plain SQL function on every database
-    # A run exists if a relay or a broker's worker attempted the task before its route was changed.
+    # A TaskRun row exists if a relay or a broker's worker attempted the task before its route was
+    # changed.
     if database.vendor == "mysql":
         changes = ", ".join(f"{column} = VALUES({column})" for column in _CHANGED)
         on_conflict = f"ON DUPLICATE KEY UPDATE {changes}"

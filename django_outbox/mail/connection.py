@@ -20,7 +20,10 @@ _MAX_AGE, _MAX_MAILS = 30.0, 50
 
 
 class Connection:
-    """Opens a backend and sends mail through it. The constructor raises whatever the backend raises."""
+    """An open connection of a Django mail backend, through which several mails can be sent.
+
+    The constructor opens the connection, and raises the backend's exception if that fails.
+    """
 
     def __init__(self, backend: BaseEmailBackend) -> None:
         self._backend = backend
@@ -45,7 +48,10 @@ class Connection:
         return self._smtp is not None
 
     def is_reusable(self) -> bool:
-        """Return whether another mail may be sent. An SMTP server is asked, because it may have hung up."""
+        """Return whether this connection can be used for another mail.
+
+        It cannot if it is too old, has sent too many mails, or the SMTP server no longer answers.
+        """
         if monotonic() > self._expires or self._mails >= _MAX_MAILS:
             return False
         try:

@@ -33,12 +33,13 @@ from django.utils.functional import Promise
 Content: TypeAlias = dict[str, Any]
 
 _ADDRESS_LISTS: Final = ("to", "cc", "bcc", "reply_to")
-#: The attributes that are stored under their own names or must not be stored.
+#: The attributes of an ``EmailMessage`` that are handled explicitly, and so are left out when its
+#: other attributes are stored.
 _KNOWN: Final = frozenset(
     {*_ADDRESS_LISTS, "subject", "body", "from_email", "extra_headers"}
     | {"attachments", "alternatives", "connection"}
 )
-#: Attributes that a subclass may set on the class.
+#: Attributes of an ``EmailMessage`` that a subclass may set on the class instead of the instance.
 _OF_THE_CLASS: Final = ("content_subtype", "encoding", "mixed_subtype", "alternative_subtype")
 #: The methods with which Django builds the MIME text.
 _RENDERING: Final = tuple(
@@ -48,7 +49,9 @@ _LINE_END: Final = re.compile(rb"\r\n|\n|\r")
 
 
 def content_size(message: EmailMessage) -> int:
-    """Return the bytes of the message's body, alternatives and attachments, before they are encoded."""
+    """Return the size in bytes of the message's body, alternatives and attachments, before
+    encoding.
+    """
     __traceback_hide__ = True
     parts = [message.body, *(each[0] for each in getattr(message, "alternatives", ()))]
     parts += [each if isinstance(each, Message) else each[1] for each in message.attachments]
@@ -96,7 +99,10 @@ def to_content(message: EmailMessage) -> Content:
 
 
 def for_recipients(content: Content, recipients: Sequence[str]) -> Content:
-    """Return the same mail, with the same visible headers, to be sent only to these addresses."""
+    """Return a copy of the stored mail that is sent only to these addresses.
+
+    Its visible ``To`` and ``Cc`` headers stay the same.
+    """
     __traceback_hide__ = True
     shown = {name.title(): ", ".join(content[name]) for name in ("to", "cc") if content[name]}
     only = {"to": [], "cc": [], "bcc": list(recipients), "recipients": list(recipients)}
@@ -104,7 +110,7 @@ def for_recipients(content: Content, recipients: Sequence[str]) -> Content:
 
 
 class StoredEmail(EmailMultiAlternatives):
-    """A mail that was read from the outbox."""
+    """An ``EmailMessage`` that was rebuilt from its stored form in the outbox, ready to be sent."""
 
     def __init__(self, content: Content) -> None:
         __traceback_hide__ = True
@@ -128,12 +134,18 @@ class StoredEmail(EmailMultiAlternatives):
         self._mime: bytes | None = _unpacked(content.get("mime"))
 
     def recipients(self) -> list[str]:
-        """Return what the original's ``recipients()`` returned, unless a backend has changed the addresses."""
+        """Return the recipients that the mail had when it was stored.
+
+        If a backend has since changed ``to``, ``cc`` or ``bcc``, return the new addresses instead.
+        """
         current = super().recipients()
         return list(self._recipients) if current == self._addresses else current
 
     def message(self, **options: Any) -> Any:
-        """Return the MIME message. If the original's class built it, its bytes are unchanged."""
+        """Return the MIME message.
+
+        If the original mail's class built its own MIME text, return exactly that stored text.
+        """
         __traceback_hide__ = True
         if self._mime is None:
             return super().message(**options)

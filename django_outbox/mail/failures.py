@@ -21,11 +21,11 @@ Answer: TypeAlias = tuple[int, bytes | str]
 """The code and the text of an SMTP server's answer."""
 
 _SHUTTING_DOWN: Final = 421
-#: The server demands a login or encryption, which says nothing about the mail.
+#: The SMTP codes with which a server demands a login or encryption. They are not the mail's fault.
 _LOGIN_CODES: Final = frozenset({530, 534, 535, 538})
 _ENHANCED_CODE: Final = re.compile(r"[245]\.\d{1,3}\.\d{1,3}(?= |$)")
 _NOT_CONNECTED: Final = frozenset({errno.ECONNREFUSED, errno.ENETUNREACH, errno.EHOSTUNREACH})
-#: How many exceptions of a chain are inspected.
+#: The maximum number of chained exceptions that are inspected for a connection error.
 _CHAIN: Final = 10
 
 
@@ -69,7 +69,10 @@ def receipt_for(message_id: UUID, error: Exception) -> Receipt:
 
 
 def _is_outage(error: BaseException) -> bool:
-    """Return whether the error occurred before the server saw anything that depends on the mail."""
+    """Return whether the error means that the mail server is unusable, whichever mail is sent.
+
+    Examples are a refused connection and a failed login.
+    """
     if isinstance(error, smtplib.SMTPSenderRefused):
         return error.smtp_code == _SHUTTING_DOWN or error.smtp_code in _LOGIN_CODES
     if isinstance(

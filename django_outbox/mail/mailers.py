@@ -33,7 +33,11 @@ def defined_mailers() -> Mapping[str, Any] | None:
 
 
 def outbox_mailers() -> list[str]:
-    """Return the aliases of the mailers whose mail is stored in the outbox."""
+    """Return the aliases of the entries in Django's ``MAILERS`` whose mail is stored in the outbox.
+
+    Without that setting, the result is ``["default"]`` if the project sends mail through the
+    outbox.
+    """
     defined = defined_mailers()
     if defined is None:
         # Django 6.1 warns whoever reads this setting, even in a project that sends no mail.
@@ -52,12 +56,18 @@ def outbox_mailers() -> list[str]:
 
 
 def topic_of(mailer: str) -> str:
-    """Return the topic of a mailer's mail."""
+    """Return the outbox topic for mail sent with this ``MAILERS`` alias, such as
+    ``django-mail.default``.
+    """
     return fitting_topic(MAIL, mailer)
 
 
 def mail_routes() -> dict[Route, PublisherConfig]:
-    """Return a route and a publisher for each mailer, so that each has its own circuit breaker."""
+    """Return a route and a publisher for each ``MAILERS`` alias that uses the outbox.
+
+    Each alias has its own publisher, so that the outage of one mail server does not stop the
+    others.
+    """
     aliases = sorted(outbox_mailers(), key=lambda alias: alias == DEFAULT)
     routes = {}
     for alias in aliases:
@@ -69,7 +79,9 @@ def mail_routes() -> dict[Route, PublisherConfig]:
 
 
 def real_backend(mailer: str) -> BaseEmailBackend:
-    """Return a new instance of the backend that sends a mailer's mail. It is not connected yet.
+    """Return a new instance of the backend that really sends the mail of this ``MAILERS`` alias.
+
+    The backend is not connected yet.
 
     Raises ``ImproperlyConfiguredOutbox`` if the backend cannot be created, or would store the mail again.
     """

@@ -1,1 +1,4 @@
-"""How relays and workers obey pauses. ``operations.pauses`` has the functions that pause and resume."""
+"""The code with which relays and workers skip paused topics, consumers and queues.
+
+The functions that pause and resume are in ``operations.pauses``.
+"""

@@ -1,6 +1,7 @@
-"""Park and restore the deliveries that a topic already had when it was paused.
+"""Hide the existing deliveries of a paused topic from claims, and restore them after the pause.
 
-Only the first delivery of an aggregate is pending, so a parked delivery blocks the later ones without more work.
+A delivery is hidden, or *parked*, by moving its due time far into the future. Later deliveries of
+its aggregate are already blocked by it, so they need no change.
 """
 
 from __future__ import annotations
@@ -18,12 +19,16 @@ from django_outbox.routing import TopicSelection, pattern_regex
 
 
 def parked_deliveries(alias: str) -> DeliveryQuerySet:
-    """Return the deliveries that are parked."""
+    """Return the pending deliveries whose due time a pause has moved far into the future."""
     return Delivery.objects.using(alias).filter(is_parked(), status=DeliveryStatus.PENDING)
 
 
 def park_deliveries(database: Database, lane: Q) -> int:
-    """Park the deliveries of paused topics among the first due ones of a lane. Return their number."""
+    """Hide a chunk of the due deliveries of paused topics from claims, and return their number.
+
+    Their due time is moved far into the future. ``lane`` is a filter for one destination, task
+    queue and priority.
+    """
     due = Delivery.objects.using(database.alias).filter(lane, is_movable(parks=True))
 
     def park() -> int:
@@ -37,7 +42,10 @@ def park_deliveries(database: Database, lane: Q) -> int:
 
 
 def restore_deliveries(database: Database, paused: TopicSelection) -> int:
-    """Restore some parked deliveries whose topic is no longer paused, in the open transaction. Return their number."""
+    """Give a chunk of deliveries their due time back if their topic is no longer in ``paused``.
+
+    Return their number. A transaction must be open.
+    """
     if database.vendor == "mongodb":
         return 0
     rows = parked_deliveries(database.alias)

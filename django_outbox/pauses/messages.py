@@ -1,6 +1,7 @@
-"""Decide which outbox messages a pause holds back, and park or restore them.
+"""Find the outbox messages that a pause blocks, hide them from claims, and restore them later.
 
-A pause holds back the messages of its topics, and the later messages of their aggregates.
+A pause blocks the messages of its topics, and the later messages of the same aggregates. A message
+is hidden, or *parked*, by moving its due time far into the future.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ CHUNK: Final = 1000
 
 
 class Row(NamedTuple):
-    """What decides whether a pending message is held back."""
+    """The columns of a pending message that are needed to decide whether a pause blocks it."""
 
     due: datetime
-    """The due time, without the shift of a parked row."""
+    """The message's real due time, even if a pause has moved the stored one far into the future."""
     id: int
     topic: str
     aggregate: tuple[str, str]
@@ -36,14 +37,16 @@ class Row(NamedTuple):
     is_parked: bool
 
     def waits_for(self, other: Row) -> bool:
-        """Return whether this row has to be published after another row of its aggregate, as in a claim."""
+        """Return whether this message must be published after ``other``, which has the same
+        aggregate.
+        """
         if self.was_tried:
             return other.was_tried and other.id < self.id
         return other.was_tried or (other.due, other.id) < (self.due, self.id)
 
 
 def rows_of(messages: QuerySet[Any]) -> list[Row]:
-    """Load the messages without their payloads."""
+    """Load the queryset's messages as ``Row`` tuples, which leave out the payload."""
     connection = connections[messages.db]
     columns = ("available_at", "id", "topic", "aggregate_type", "aggregate_id", "attempts")
     rows = []
@@ -54,7 +57,10 @@ def rows_of(messages: QuerySet[Any]) -> list[Row]:
 
 
 def held_back(alias: str, rows: Sequence[Row], paused: TopicSelection) -> set[int]:
-    """Return the ids of the rows that have a paused topic, or that must wait for a row that is held back."""
+    """Return the ids of the messages that a pause blocks.
+
+    These have a paused topic, or must wait for a paused message of the same aggregate.
+    """
     unordered = outbox_settings().routes.topics_by_ordering(Ordering.NONE)
     held = {row.id for row in rows if row.topic in paused}
     ordered = [row for row in rows if row.aggregate[1] and row.topic not in unordered]
@@ -77,7 +83,11 @@ def held_back(alias: str, rows: Sequence[Row], paused: TopicSelection) -> set[in
 
 
 def move(database: Database, ids: Collection[int], *, parks: bool) -> int:
-    """Park or restore the messages in the open transaction. Skip locked ones, and return the number of the rest."""
+    """Hide paused messages from claims or, if ``parks`` is false, restore their due time.
+
+    A message is hidden by moving its due time far into the future. Locked rows are skipped. Return
+    the number of changed rows. A transaction must be open.
+    """
     if not ids:
         return 0
     messages = OutboxMessage.objects.using(database.alias)

@@ -22,25 +22,33 @@ from django_outbox.routing import NO_TOPIC, TopicSelection
 
 logger = logging.getLogger("django_outbox.pauses")
 
-#: Seconds for which a process relies on the pauses that it has read.
+#: The number of seconds for which a process caches the pauses before it reads them again.
 INTERVAL: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """What was paused at one moment."""
+    """A snapshot of the topics, consumers and queues that operators have paused."""
 
     topics: TopicSelection = NO_TOPIC
     consumers: frozenset[str] = frozenset()
     queues: frozenset[str] = frozenset()
     topic_pauses: tuple[int, ...] = ()
-    """The ids of the pauses that may have parked rows, whether or not they have ended."""
+    """The ids of all pauses that apply to topics, including those that have ended.
+
+    Messages may still have a shifted due time because of any of them.
+    """
     ended: tuple[int, ...] = ()
-    """Those of ``topic_pauses`` that have ended. They are deleted once their rows are restored."""
+    """The ids in ``topic_pauses`` whose pause has ended.
+
+    A relay deletes these pauses once it has restored the due times of their messages.
+    """
 
     @property
     def names(self) -> list[str]:
-        """Return a description of each paused thing, for the log."""
+        """Return a text such as ``topic invoice.*`` for each paused topic, consumer and queue, for
+        logs.
+        """
         return [
             *(f"topic {pattern}" for pattern, _ in self.topics.rules),
             *(f"consumer {name}" for name in sorted(self.consumers)),
@@ -64,7 +72,11 @@ def read_pauses(alias: str) -> Paused:
 
 @contextmanager
 def locked_pauses(database: Database) -> Iterator[Paused]:
-    """Yield what is paused, and keep other processes from parking or restoring rows. A transaction must be open."""
+    """Lock the ``Pause`` rows of topics until the transaction ends, and yield what is paused.
+
+    The lock keeps other processes from changing the due times of paused messages at the same time.
+    A transaction must be open.
+    """
     rows = Pause.objects.using(database.alias).exclude(topics="")
     if database.connection.features.has_select_for_update:
         list(rows.select_for_update().order_by("id").values_list("id"))
@@ -74,7 +86,10 @@ def locked_pauses(database: Database) -> Iterator[Paused]:
 
 
 def lock_matching(rows: QuerySet[Any], ids: Collection[int], condition: Q) -> QuerySet[Any]:
-    """Lock the rows with these ids and return those that match. Rows that others have locked are left out."""
+    """Lock the rows with these ids, and return a queryset of those that meet ``condition``.
+
+    Rows that other transactions have locked are left out.
+    """
     # The condition is only a column here. In a WHERE clause, it could make the planner scan the whole backlog.
     matches = Case(When(condition, then=True), default=False, output_field=BooleanField())
     found = rows.filter(id__in=ids).annotate(matches=matches).order_by()
@@ -86,7 +101,11 @@ def lock_matching(rows: QuerySet[Any], ids: Collection[int], condition: Q) -> Qu
 
 
 def is_movable(*, parks: bool) -> Q:
-    """Return a filter for the messages or deliveries that can be parked or, if ``parks`` is false, restored."""
+    """Return a filter for the messages or deliveries whose due time a pause may change.
+
+    If ``parks`` is true, it matches the due, unleased rows, which can be hidden from claims.
+    Otherwise it matches the hidden rows, which can be restored.
+    """
     is_free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
     is_due = Q(is_free, available_at__lte=DatabaseNow())
     return Q(is_due if parks else is_parked(), status="pending")
@@ -96,20 +115,26 @@ class PauseWatch:
     """Remembers what is paused, so that a loop queries the database at most once a second."""
 
     def __init__(self, alias: str | None = None) -> None:
-        """Take the alias of the outbox's database. The default is the routers' choice."""
+        """Watch the pauses in the database ``alias``. The default is the outbox's database."""
         self._alias = alias
         self._read_again_at = 0.0
         self.paused = Paused()
-        """The result of the last reading."""
+        """What was paused when the database was last read."""
         self.has_table = False
-        """Whether the last reading found the table. Nothing is paused before it has been migrated."""
+        """Whether the ``Pause`` table existed at the last read. Before it is migrated, nothing is
+        paused.
+        """
 
     def forget(self) -> None:
         """Make the next call of ``current()`` query the database."""
         self._read_again_at = 0.0
 
     def current(self) -> Paused:
-        """Return what is paused. Database errors are raised, and the next call then tries again."""
+        """Return what is paused, from the cache or, if that is older than a second, from the
+        database.
+
+        Database errors are raised, and the next call then tries again.
+        """
         if monotonic() >= self._read_again_at:
             try:
                 self.record(read_pauses(self._alias or outbox_alias()))
@@ -132,7 +157,9 @@ class PauseWatch:
             return self.paused
 
     def record(self, paused: Paused) -> None:
-        """Remember a fresh reading, and log it if it differs from the last one."""
+        """Cache the pauses that were just read from the database, and log them if they have
+        changed.
+        """
         if paused != self.paused and paused.names != self.paused.names:
             logger.info(
                 "Paused now: %s.",

@@ -42,7 +42,8 @@ class Outcome(Enum):
     can be published: it is due again after a delay, and no attempt is counted."""
 
 
-#: The causes that metrics and signals report under the name of their outcome, as alert rules expect.
+#: The values of ``Receipt.cause`` that get no metric label of their own. Metrics and signals report
+#: the outcome's name instead, because alert rules expect that.
 _UNLABELLED: Final = {"", *Cause} - {Cause.RETURNED, Cause.NACKED, Cause.OUTAGE}
 
 
@@ -70,7 +71,12 @@ class Receipt:
 
     @property
     def kind(self) -> str:
-        """Return the label for metrics: ``cause``, or the outcome's name if that has no label of its own."""
+        """Return the short code under which metrics and signals report this result.
+
+        For most built-in causes, and if there is no cause, it is the outcome's name in lower case,
+        such as ``failed``. For ``returned``, ``nacked``, ``outage`` and a publisher's own codes, it
+        is ``cause``.
+        """
         return self.outcome.name.lower() if self.cause in _UNLABELLED else str(self.cause)
 
 

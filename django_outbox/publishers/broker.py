@@ -34,7 +34,9 @@ class Broker(Protocol):
     conflict_hint: ClassVar[str]
     """Advice to show if a queue, exchange or topic exists with different properties."""
     transport: ClassVar[str] = ""
-    """The same name as ``Source.transport`` of the broker's consumers."""
+    """The name of the broker's type, such as ``"rabbitmq"``. It equals ``Source.transport`` of its
+    workers.
+    """
     alias: str
     """The alias of the broker's publisher. It is empty for the broker of ``OUTBOX["TOPOLOGY"]``."""
 
@@ -79,14 +81,19 @@ class Broker(Protocol):
         """Return the store that holds this broker's dead letters."""
 
     def monitor(self, unlisted: Sequence[str]) -> QueueMonitor | None:
-        """Return a new monitor for the configured queues and those in ``unlisted``.
+        """Return a new object that reads the length of this broker's queues.
+
+        It covers the configured queues and the further queues named in ``unlisted``.
 
         Return None if the broker cannot report the length of queues.
         """
         return None
 
     def destination(self, consumer: str, queue: str) -> AbstractContextManager[Destination]:
-        """Return a destination that reaches only this consumer, or ``queue`` if it is given.
+        """Return a context manager that yields a ``Destination`` for replaying messages to one
+        consumer.
+
+        The messages are sent only to the consumer's queue, or to ``queue`` if it is given.
 
         Raise ``NoQueueOfConsumer`` if the consumer's queue cannot be determined.
         """
@@ -101,17 +108,20 @@ class Broker(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class QueueDepth:
-    """What a broker reports about one queue. A figure that it does not report is None."""
+    """The message and consumer counts that a broker reports for one queue.
+
+    A count that the broker does not report is None.
+    """
 
     name: str
-    """It is empty if only the dead-letter queue is known."""
+    """The queue's name. It is empty if the entry describes only a dead-letter queue."""
     dead_letter_queue: str = ""
     backlog: int | None = None
     retrying: int | None = None
     dead: int | None = None
     attached: int | None = None
     problem: str = ""
-    """Why the broker refused to report the backlog."""
+    """Why the broker could not report the queue's length, or an empty string."""
 
 
 class QueueMonitor(Protocol):
@@ -119,13 +129,16 @@ class QueueMonitor(Protocol):
 
     transport: str
     queues: list[QueueDepth]
-    """The queues that ``read()`` reports, without figures."""
+    """The queues that ``read()`` reports on. These entries have names but no counts."""
 
     def read(self) -> Sequence[QueueDepth]:
-        """Return the figures of each queue, or raise ``BrokerUnavailable``. One thread calls it at a time."""
+        """Return the current counts of each queue. Only one thread may call this at a time.
+
+        :raises BrokerUnavailable: If the broker cannot be reached.
+        """
 
     def close(self) -> None:
-        """Disconnect."""
+        """Close the connection to the broker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,9 +155,13 @@ class Bindings:
     need_consumers: Sequence[ConsumedQueue] = ()
     """The queues for which this project should have a consumer for every bound topic."""
     is_read_by_tasks: bool = False
-    """Whether task workers read the queues. Their tasks are not in the consumer registry."""
+    """Whether Celery workers read the queues, so that a topic may be handled without a
+    ``@consumer``.
+    """
     caveat: str = ""
-    """A note that says which information could not be obtained."""
+    """A note for the user if the bindings are incomplete, for example because the broker was not
+    asked.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +178,7 @@ class ConnectorTarget:
     """The broker that Debezium publishes to, and the connector settings for that broker."""
 
     prefix: str
-    """The prefix of the CloudEvents headers."""
+    """The prefix of the CloudEvents headers on this broker, such as ``ce-`` or ``ce_``."""
     topics: Mapping[str, str]
     """Maps topic patterns to Kafka topics. If it is empty, a message's topic is its routing key."""
     sink: Mapping[str, str]
@@ -199,7 +216,10 @@ class State(Enum):
     REFUSED = auto()
     """The broker refused to create the item."""
     KEPT = auto()
-    """An earlier version created the item. It still works and cannot be changed while in use."""
+    """An earlier release created this exchange in an outdated form, and it was left unchanged.
+
+    It still works, and cannot be replaced while its queues are in use.
+    """
 
 
 @dataclass(frozen=True, slots=True)

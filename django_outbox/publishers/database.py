@@ -1,4 +1,8 @@
-"""The database as a transport: create a delivery for each stored consumer of a message's topic."""
+"""The publisher of the database transport, which needs no broker.
+
+It creates a delivery for each consumer that handles a message's topic. ``outbox_consume`` then runs
+these deliveries.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,10 @@ _CHOICES = ("reject", "confirm")
 
 
 class DatabasePublisher(InProcessPublisher):
-    """Confirms a message once each of its consumers has a delivery.
+    """A publisher that writes one delivery row for each consumer of a message, instead of using a
+    broker.
+
+    A message counts as published once these rows exist.
 
     The consumers are read from the database and not from this process's code, which may be older than that of
     the workers. If no stored consumer handles a topic, its messages are unroutable: they wait, and end up dead
@@ -61,7 +68,7 @@ class DatabasePublisher(InProcessPublisher):
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """Return the problems with the options, as (problem, hint)."""
+        """Validate the options, and return a ``(problem, hint)`` pair for each error."""
         problems = super().check(alias, options)
         if options.get(_OPTION, "reject") not in _CHOICES:
             problems.append(_wrong_choice(alias))

@@ -25,7 +25,10 @@ from django_outbox.publishers.database import fan_out_failed
 
 
 class SeveralPublishers(InProcessPublisher):
-    """Confirms a message once every publisher of its route has its deliveries. It contacts no broker.
+    """A publisher for routes that send each message to several publishers.
+
+    It contacts no broker. It writes deliveries for all of the route's publishers, and then confirms
+    the message.
 
     A publisher that creates deliveries itself is called directly. Each other publisher gets one delivery, which
     a relay forwards to it later. Repeating a call creates no second delivery.
@@ -63,9 +66,10 @@ class SeveralPublishers(InProcessPublisher):
 
 
 def combine(name: str, publishers: Mapping[str, Publisher]) -> Publisher:
-    """Return the publisher for a route that names these publishers, which are given by alias.
+    """Return one publisher that passes each message to all of these publishers, given by alias.
 
-    An object that has several aliases gets each message once. ``Outbox.drain()`` uses one for all aliases.
+    If several aliases refer to the same publisher object, as they do in ``Outbox.drain()``, that
+    object gets each message only once.
     """
     distinct: dict[str, Publisher] = {}
     for alias, publisher in publishers.items():
@@ -77,8 +81,8 @@ def combine(name: str, publishers: Mapping[str, Publisher]) -> Publisher:
 def _common_receipt(receipts: Sequence[Receipt]) -> Receipt:
     """Return the receipt for a message, given the receipts of all publishers of its route.
 
-    The message is unroutable only if every publisher says so. Otherwise it is confirmed if all publishers that
-    want it have confirmed it.
+    Publishers that report the message as unroutable are ignored, unless all of them do. The message
+    is confirmed if all the other publishers have confirmed it.
     """
     wanted = [each for each in receipts if not each.is_unroutable]
     if not wanted:

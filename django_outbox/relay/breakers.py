@@ -20,7 +20,8 @@ from django_outbox.routing import EVERY_TOPIC, Routes, TopicSelection
 
 logger = logging.getLogger(__name__)
 
-#: The minimum number of seconds between two checks of whether a probe has finished.
+#: The minimum number of seconds that the relay sleeps before it looks again for the answer of a
+#: broker connection test.
 _PROBE_POLL = 0.2
 
 
@@ -34,7 +35,9 @@ class Outage:
 
 
 class Probe:
-    """Runs one call of a publisher's ``probe()`` in a separate thread."""
+    """Tests in a separate thread whether a broker is up, by calling its publisher's ``probe()``
+    once.
+    """
 
     def __init__(self, alias: str, publisher: Publisher) -> None:
         self.answer: str | None = None
@@ -96,8 +99,10 @@ class Breakers:
         return max(due - monotonic(), _PROBE_POLL)
 
     def probe_first(self, topics: TopicSelection) -> None:
-        """Start probing the brokers of these topics, so that a wrong password is reported at
-        startup.
+        """Start testing the connection to each broker that these topics are routed to.
+
+        The relay calls this at startup, so that a wrong password is reported before the first
+        message.
 
         A later call of ``probe()`` collects the results.
         """
@@ -105,7 +110,8 @@ class Breakers:
             self._probes[alias] = Probe(alias, self._publishers[alias])
 
     def probe(self, *, wait: bool = False) -> None:
-        """Start the probes that are due, and close the circuit breakers of brokers that are back.
+        """Test the brokers that are down, if it is time, and close the circuit breakers of those
+        that are back.
 
         Pass ``wait=True`` to wait for the results if this method will not be called again soon.
         """

@@ -71,15 +71,23 @@ class Forwarder:
         self._batch_size = BatchSize(limits.rows, limits.lease.total_seconds())
         self._aliases: set[str] | None = None
         self._held: dict[UUID, dict[int, ClaimedDelivery]] = {}
-        """The deliveries of each batch in flight, by lease token and id."""
+        """The deliveries that are being published, by their batch's lease token and then by
+        delivery id.
+        """
         self._publisher_of: dict[UUID, str] = {}
         self._alone = Counter[str]()
-        """How many of each publisher's next claims take a single delivery."""
+        """For each publisher, how many of its next claims must take only one delivery.
+
+        After a relay crash, deliveries are sent one by one to find out which of them caused it.
+        """
         self._looks_at = 0.0
         self._due_at = inf
         self.pauses = PauseWatch(database.alias)
         self.has_parked = False
-        """Whether the last ``claim`` has set paused deliveries aside, so that another one is useful."""
+        """Whether the last ``claim()`` moved deliveries of paused topics out of the way.
+
+        If so, claiming again at once may find other deliveries.
+        """
 
     def look_again(self) -> None:
         """Make the next ``claim`` ask the database, because deliveries may have become due."""
@@ -94,7 +102,9 @@ class Forwarder:
         return batch.token in self._held
 
     def claim(self, unavailable: Collection[str]) -> Iterator[tuple[str, Batch]]:
-        """Yield at most one batch for each publisher that is not ``unavailable``, with its alias.
+        """Claim due deliveries, and yield an (alias, batch) pair for each publisher that has some.
+
+        Each publisher gets at most one batch, and those in ``unavailable`` get none.
 
         The caller must send each batch before it asks for the next.
         """
@@ -145,7 +155,11 @@ class Forwarder:
         return store_for(self._database.alias)
 
     def _lanes(self, aliases: Collection[str]) -> list[Lane]:
-        """Return the lanes that this relay serves, the most urgent one first."""
+        """Return the groups of pending deliveries for these publishers, the most urgent group
+        first.
+
+        A group, or ``Lane``, has the deliveries with the same publisher, task queue and priority.
+        """
         if not aliases:
             return []
         survey = self._store.survey(DestinationKind.PUBLISHER.value, aliases)
@@ -158,13 +172,20 @@ class Forwarder:
         return sorted(lanes, key=lambda lane: (lane.niceness, lane.due_in))
 
     def _serves(self, lane: Lane) -> bool:
-        """Apply the relay's options ``--tasks`` and ``--no-tasks``."""
+        """Return whether this relay may publish this group of deliveries.
+
+        That depends on the group's task queue and on the relay's options ``--tasks`` and
+        ``--no-tasks``.
+        """
         if not lane.queue:
             return not self._limits.by_priority
         return fitting_topic(DJANGO_TASKS, lane.queue, "task") in self._limits.topics
 
     def _claim_lane(self, lane: Lane) -> Batch | None:
-        """Lease due deliveries and record that they are being sent."""
+        """Claim due deliveries of one publisher, task queue and priority, and mark them as started.
+
+        Return them as a batch, or return None if there is nothing to send.
+        """
         store, alias = self._store, lane.name
         while not (self._alone[alias] and alias in self._publisher_of.values()):
             began, lease = monotonic(), Lease.new(self._limits.lease, self._leased_by)
@@ -233,7 +254,12 @@ class Forwarder:
         return {row_id: now - since for row_id, since, now in times if now and since}
 
     def prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
-        """Renew the batch's lease and release its ``waiting`` deliveries, like ``prolong_lease``."""
+        """Extend the lease of a batch of deliveries, and give those in ``waiting`` back to other
+        relays.
+
+        Return the batch without the released deliveries, or the unchanged batch if the database is
+        down.
+        """
         held, now = self._held[batch.token], monotonic()
         kept = tuple(each for each in batch.claimed if each.row_id not in waiting)
         with suppress(DatabaseError), temporary_connection(self._database.alias):

@@ -1,9 +1,12 @@
-"""Claim outbox messages in a way that obeys the pauses of topics.
+"""Claim outbox messages, except for those that an operator has paused.
 
-Without a pause, a claim only carries a condition that makes it return nothing if a pause has appeared. During a
-pause, the relay first inspects the rows that the claim would take, parks those that are held back, and claims only
-the rest. Order depends on that step alone. Two sweeps keep the table tidy: one parks the held-back rows that no claim
-reaches, and the other restores parked rows that are no longer held back.
+While no topic is paused, a claim only has an extra condition that makes it return nothing if a
+pause has just been created. During a pause, the relay first inspects the rows that the claim would
+take. It *parks* the paused ones by moving their due time far into the future, and claims only the
+rest. That step alone keeps messages in order.
+
+Two scans keep the table tidy. One parks paused rows that no claim has reached, and the other
+restores parked rows whose pause has ended.
 """
 
 from __future__ import annotations
@@ -31,16 +34,23 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 
 @dataclass(slots=True)
 class _Sweep:
-    """The progress of a walk through the due rows or the parked rows, one chunk at a time."""
+    """The position and timing of a scan that hides paused messages from claims, or restores them.
+
+    The scan reads one chunk of rows at a time.
+    """
 
     after: tuple[datetime, int] | None = None
     next_at: float = 0.0
     has_moved: bool = False
-    """Whether the current pass has parked or restored a row."""
+    """Whether the current pass through the table has hidden or restored any message."""
 
 
 class PauseGate:
-    """Makes the claims of one relay."""
+    """Claims messages for one relay, and leaves out the messages of paused topics.
+
+    It also leaves out later messages of the same aggregates, and restores all of them when the
+    pause ends.
+    """
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -51,7 +61,11 @@ class PauseGate:
         self._due, self._parked = _Sweep(), _Sweep()
         self._inspected: tuple[int, ...] = ()
         self.has_more = False
-        """Whether the last claim has moved rows or lost a race, so that another one is useful at once."""
+        """Whether the relay should claim again at once, even if the last claim returned nothing.
+
+        That is the case if the claim hid or restored paused messages, or if another relay took its
+        rows.
+        """
 
     @property
     def seconds_to_look(self) -> float:
@@ -59,12 +73,16 @@ class PauseGate:
         return INTERVAL if self.watch.paused.topic_pauses else inf
 
     def look_again(self) -> None:
-        """Make the next claim start from the pauses and rows as they are now."""
+        """Discard the cached pauses, so that the next claim reads them again and restarts its
+        scans.
+        """
         self.watch.forget()
         self._is_fresh, self._swept_for = True, Paused()
 
     def claim(self, limits: Limits, leased_by: str) -> Batch | None:
-        """Claim a batch like ``Database.claim()``, but none of the messages that a pause holds back."""
+        """Claim a batch like ``Database.claim()``, but skip paused messages and those that wait for
+        them.
+        """
         self.has_more = False
         if self._is_fresh:
             self.watch.current()
@@ -87,7 +105,11 @@ class PauseGate:
         return batch
 
     def _inspect(self, limits: Limits) -> tuple[Paused, tuple[int, ...]]:
-        """Park and restore some rows. Return the pauses, and the ids that may be claimed next."""
+        """Return the current pauses, and the ids of the next due messages that no pause blocks.
+
+        On the way, move the due time of paused messages far into the future, and restore it for
+        some messages whose pause has ended.
+        """
         database = self._database
         with database.transaction_between_claims() as cursor, locked_pauses(database) as paused:
             database.walk_indexes(cursor)
@@ -142,7 +164,11 @@ class PauseGate:
         self.has_more |= at_once
 
     def _next_rows(self, sweep: _Sweep, *, parked: bool) -> list[Row]:
-        """Return the sweep's next chunk. After the last one, the sweep starts again."""
+        """Return the next chunk of due messages or, if ``parked`` is true, of paused messages.
+
+        The position is stored in ``sweep``. After the last chunk, the scan starts from the
+        beginning again.
+        """
         messages = self._messages.paused() if parked else self._messages.due()
         if sweep.after is not None:
             # The margins make an equal time match in SQLite, whose texts for it can differ in trailing zeros.

@@ -38,11 +38,13 @@ HEARTBEAT_INTERVAL: Final = 10.0
 #: The minimum seconds between two updates of the liveness file or systemd's watchdog. A busy relay
 #: runs hundreds of loop iterations per second.
 TOUCH_INTERVAL: Final = 1.0
-#: Seconds between two probes of the brokers while the relay has nothing to publish.
+#: Seconds between two tests of whether the brokers are up, while the relay has nothing to publish.
 PROBE_INTERVAL: Final = 10.0
-#: Seconds that a stopping relay waits for a probe, which should end before its publisher is closed.
+#: Seconds that a stopping relay waits for a broker connection test, which should end before its
+#: publisher is closed.
 _PROBE_GRACE: Final = 1.0
-#: What this code can do that older relays cannot. ``RelayProcess.objects.without()`` tests for these.
+#: The features that this relay reports in its ``RelayProcess`` row and that older relays lack.
+#: ``RelayProcess.objects.without()`` finds the running relays that lack one.
 FEATURES: Final = ("deliveries", "pauses")
 
 
@@ -127,7 +129,10 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """The state of a relay after one iteration of its loop."""
+    """Whether a relay can reach its database and its brokers, and whether it is stopping.
+
+    The relay reports this to its health checks after each loop iteration.
+    """
 
     database_answers: bool = True
     brokers_down: tuple[str, ...] = ()
@@ -198,7 +203,9 @@ class LivenessFile(_MarkerFile):
 
 
 class BrokerProbes:
-    """Probes the brokers at startup and every few seconds, because an idle relay would not notice an outage.
+    """Tests whether the brokers are up, at startup and then every few seconds.
+
+    Without these tests, an idle relay would not notice an outage.
 
     The relay itself probes a broker whose circuit breaker is open.
     """
@@ -216,7 +223,9 @@ class BrokerProbes:
         return len(self.answers) == len(self._publishers) and not any(self.answers.values())
 
     def __call__(self, condition: Condition) -> None:
-        """Collect the answers that have arrived, and start the probes that are due."""
+        """Store the results of finished broker tests in ``answers``, and start new tests when they
+        are due.
+        """
         for alias, probe in list(self._probes.items()):
             if probe.answer is not None:
                 self.answers[alias] = probe.answer

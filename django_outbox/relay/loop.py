@@ -56,7 +56,8 @@ logger = logging.getLogger(__name__)
 
 #: Seconds that the loop waits for receipts before it checks for a stop request and new rows.
 _RECEIPTS_WAIT = 0.2
-#: While ordering blocks all remaining rows, the relay claims only once in this many opportunities.
+#: While all remaining messages wait for earlier messages that are in flight, the relay attempts
+#: only one in this many claims, because the others would find nothing.
 BLOCKED_CLAIM_INTERVAL = 16
 #: Seconds between two progress records in the log. No record is written if nothing happened.
 _PROGRESS_INTERVAL = 30.0
@@ -130,7 +131,10 @@ class Relay:
         self._watcher = watcher
         self._may_find_more = True
         self._blocked_at = inf
-        """How many batches were in flight when a claim found all remaining rows blocked."""
+        """The number of batches that were in flight when a claim last found only blocked messages.
+
+        Until fewer batches are in flight, most claims are skipped.
+        """
         self._blocked_claims = 0
         """The number of opportunities to claim since a claim found all remaining rows blocked."""
         self._unroutable_policy = UnroutablePolicy(
@@ -149,7 +153,10 @@ class Relay:
         return bool(self._breakers.outages)
 
     def run_once(self) -> Totals:
-        """Claim, publish and settle one batch, and forward one batch to each of a route's publishers.
+        """Claim one batch of due messages, publish it and record the outcomes.
+
+        If a route has several publishers, also send one batch of waiting deliveries to each of
+        them.
 
         :returns: The number of messages for each outcome.
         """
@@ -209,10 +216,11 @@ class Relay:
         *,
         is_daemon: bool = False,
     ) -> None:
-        """Call ``turn`` until it returns False, a stop is requested, or the time ``ends`` is
-        reached.
+        """Repeat ``turn``, which runs one loop iteration, until it returns False.
 
-        Then settle the batches that are in flight.
+        The loop also ends when a stop is requested or the monotonic time ``ends`` is reached.
+
+        Afterwards, wait for the batches in flight and record their outcomes.
         """
         with self._batches_in_flight(stop):
             # drain() ends when a claim finds nothing, so its claims must always scan from the first
@@ -233,7 +241,7 @@ class Relay:
         self._heartbeat.beat(self.totals, self._breakers.outages, stopped=True)
 
     def _turn(self) -> bool:
-        """Claim at most one batch and settle at most one batch.
+        """Run one loop iteration: claim at most one batch, and record the outcome of at most one.
 
         Return False if nothing was claimed and no batch was in flight.
         """
@@ -330,9 +338,11 @@ class Relay:
         return True
 
     def _forward(self) -> bool:
-        """Publish a batch of deliveries through each publisher that can take one.
+        """Publish the waiting deliveries of routes that have several publishers.
 
-        Return whether there was any. Only routes with several publishers create such deliveries.
+        Each available publisher gets at most one batch.
+
+        Return whether there was anything to do.
         """
         has_claimed = False
         unavailable = {*self._breakers.outages, *self._in_flight.full_publishers}
@@ -381,7 +391,9 @@ class Relay:
         self._settle(held)
 
     def _settle_all(self) -> None:
-        """Settle what is in flight, unless the relay is told to stop first."""
+        """Wait for all batches in flight and record their outcomes, unless a stop is requested
+        first.
+        """
         while self._in_flight and not self._is_stopping:
             self._settle_next(_RECEIPTS_WAIT)
             self._heartbeat.beat(self.totals, self._breakers.outages)

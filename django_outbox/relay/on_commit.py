@@ -28,7 +28,11 @@ from django_outbox.signals import message_enqueued
 
 
 def publish_on_commit() -> None:
-    """Connect the receiver for ``message_enqueued``. It is called at startup if ``DEBUG`` is true."""
+    """Arrange for new messages to be published right after their transaction commits.
+
+    This connects a receiver to ``message_enqueued``, which acts only if
+    ``OUTBOX["PUBLISH_ON_COMMIT"]`` is true. The function is called at startup if ``DEBUG`` is true.
+    """
     message_enqueued.connect(_on_enqueued, dispatch_uid=__name__)
 
 
@@ -50,7 +54,7 @@ _thread = _Thread()
 
 
 def _publish(alias: str, ids: tuple[int, int]) -> None:
-    """Publish all due messages, and run their deliveries, if one of the newly enqueued messages is still waiting.
+    """Publish all due messages and run their consumers in this thread, after a commit.
 
     ``ids`` contains the first and last row id of the new messages. Nothing is published if each of
     them has already been attempted or cancelled.

@@ -1,6 +1,7 @@
 """The relay's decision logic, without I/O.
 
-It decides when to probe a broker, which rows to claim, and how to settle each receipt.
+It decides when to test a broker that is down, how many rows to claim, and whether a message is
+marked as published, retried or dead.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ class Breaker:
     """The circuit breaker of one broker. All times are monotonic seconds."""
 
     cap: timedelta
-    """The longest wait between two probes."""
+    """The longest wait between two tests of whether the broker is back."""
     rng: random.Random = field(default=_random, repr=False)
     opened_at: float | None = None
     closed_at: float | None = None
     next_probe: float = 0.0
     probes_since_confirm: int = 0
-    """The number of probes since the broker last confirmed a message."""
+    """How often the broker was tested since it last confirmed a message. The wait grows with it."""
 
     @property
     def is_open(self) -> bool:
@@ -98,14 +99,14 @@ class Breaker:
 # Where a claim starts to scan, and how many rows it takes. All times are monotonic seconds, except
 # for the due times of rows.
 
-#: A claim is slow if it takes longer than SLOW_CLAIM seconds plus _SECONDS_A_ROW for each row. That
-#: indicates that it had to skip many rows.
+#: A claim is slow if it takes longer than SLOW_CLAIM seconds plus _SECONDS_A_ROW for each row that
+#: it returns. That indicates that it had to skip many rows.
 SLOW_CLAIM, _SECONDS_A_ROW = 0.02, 0.0002
 #: Empty claims also count as slow if _STREAK of them in a row each take this share of SLOW_CLAIM,
 #: not counting the round trip. A single one may just have waited for another relay's claim.
 _STREAK, _STREAK_SHARE = 3, 0.2
-#: After a slow claim, the next full scan is delayed by the claim's duration times the factor, but
-#: at most by the cap in seconds.
+#: After a slow claim, later claims skip the rows that it has already scanned. They do so for the
+#: slow claim's duration times the factor, but for at most the cap in seconds.
 _REREAD_FACTOR, _REREAD_CAP = 50, 5.0
 #: A row is due from its INSERT but visible only after its commit. Most transactions commit within
 #: this time.
@@ -156,7 +157,12 @@ class ClaimCursor:
     def rewind(
         self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement], now: float
     ) -> None:
-        """Move the cursor back to released rows, and to rows that the settled messages may have blocked."""
+        """Move the start of the next claim's scan back, so that it finds rows that have become
+        claimable.
+
+        These are the batch's released rows, and rows that were waiting for one of the batch's
+        messages.
+        """
         if (since := self.due_since(now)) is None:
             return
         for each in claimed:
@@ -218,7 +224,7 @@ class Postponements:
 
     are_repeating: bool = False
     _rows: set[int] = field(default_factory=set)
-    """The rows that were postponed since a message last had another outcome."""
+    """The ids of the rows that were postponed since any message last had a different outcome."""
 
     def record(self, receipts: Mapping[int, Receipt]) -> None:
         """Record the receipts of a batch, by row id."""
@@ -278,7 +284,9 @@ def settlements(
     unroutable: UnroutablePolicy,
     rng: random.Random = _random,
 ) -> dict[int, Settlement]:
-    """Return the settlement for each claimed row, by row id.
+    """Decide for each claimed message whether it is published, retried, dead or released.
+
+    Return these decisions by row id.
 
     A row without a receipt is released, because it was not sent or the broker has not answered. For
     each unroutable topic, one message is retried soon to detect when the topic is routable again.
@@ -310,7 +318,7 @@ def settlements(
 
 
 def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
-    """Adjust the settlement of a row that has an uncounted attempt or is suspect.
+    """Correct the outcome of a message whose earlier attempt was interrupted and must not count.
 
     If the row is retried or marked as dead, the uncounted attempt is subtracted. A row is suspect
     if a relay died or lost its lease while it held the row. If a suspect row is released before it
@@ -326,7 +334,11 @@ def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
 def settlement(
     receipt: Receipt, attempts: int, policy: RetryPolicy, rng: random.Random = _random
 ) -> Settlement:
-    """Return the settlement for one receipt. ``attempts`` includes the current attempt."""
+    """Decide from a publisher's receipt whether the message is published, retried, dead or
+    released.
+
+    ``attempts`` includes the current attempt.
+    """
     match receipt.outcome:
         case Outcome.CONFIRMED:
             return _PUBLISHED
@@ -396,6 +408,9 @@ def is_exhausted(attempts: int, policy: RetryPolicy) -> bool:
 
 
 def exhausted(attempts: int) -> Dead:
-    """Return the settlement for a row whose relay died or lost its lease during every attempt."""
+    """Return the decision to mark a message as dead because every attempt ended in a relay crash.
+
+    An attempt during which the relay lost its lease counts as such a crash.
+    """
     reason = f"the relay died or lost its lease in each of {attempts - 1} attempts"
     return Dead(reason, cause=Cause.ABANDONED.value, last_cause=Cause.ABANDONED)

@@ -32,7 +32,7 @@ _PARENT_INTERVAL = 1.0
 
 
 class Stop:
-    """A flag that asks a relay or receiver to stop. Threads can sleep until it is set.
+    """A flag that asks a relay or a worker to stop. Threads can sleep until it is set.
 
     ``set()`` takes no lock, because it may run in a signal handler that has interrupted ``wait()``.
     """
@@ -243,7 +243,7 @@ class Wakeup:
         stop.wait(seconds)
 
     def close(self) -> None:
-        """Close the listener."""
+        """Close the database connection on which the relay listens for new messages, if it has one."""
         if self._listener is not None:
             self._listener.close()
 

@@ -57,7 +57,7 @@ INLINE_ROUND = 10
 
 @dataclass(eq=False, slots=True)
 class InFlightBatch:
-    """One publisher's part of a claimed batch."""
+    """The messages of a claimed batch that go to one publisher, and their receipts so far."""
 
     publisher: str | None
     """The publisher's alias, or None if no route matches the messages' topics."""
@@ -68,7 +68,8 @@ class InFlightBatch:
     """The ids of rows that are still waiting for a publisher that runs in the relay's own thread.
     """
     released: int = 0
-    """How many waiting rows have already been released and removed from the batch."""
+    """How many of the batch's rows were given back to other relays because the publisher was slow.
+    """
 
 
 class InFlightBatches:
@@ -159,7 +160,12 @@ class InFlightBatches:
 
     @property
     def must_settle_first(self) -> bool:
-        """Return whether ``publish_inline()`` would delay the settling of other batches in flight."""
+        """Return whether the relay should finish the other batches before it calls
+        ``publish_inline()``.
+
+        That method blocks the relay's thread, so the outcomes of the other batches could not be
+        recorded in the meantime.
+        """
         # Creating deliveries is quick, and must not wait for a broker that hangs.
         is_quick = all(
             creates_deliveries(self._publishers.get(each.publisher or "")) for each in self._inline
@@ -167,7 +173,9 @@ class InFlightBatches:
         return not is_quick and len(self._inline) < len(self._in_flight)
 
     def publish_inline(self) -> None:
-        """Publish, in this thread, the parts that cannot go to a worker thread."""
+        """Publish the messages whose publisher must run in the relay's own thread, or that have no
+        route.
+        """
         inline, self._inline = self._inline, []
         if inline:
             with self._prolonging_leases(inline[0].batch):

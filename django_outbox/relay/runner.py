@@ -1,4 +1,4 @@
-"""The relay as one of several runners in a process."""
+"""An adapter that lets a relay run in the same process as consumers and webhook senders."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from django_outbox.relay.process import Stop
 
 @dataclass(frozen=True, slots=True)
 class RelayRunner:
-    """Adapts a relay to the ``Runner`` protocol."""
+    """Wraps a relay as a ``Runner``, so that ``outbox_consume --relay`` can run it next to
+    consumers.
+    """
 
     relay: Relay
 

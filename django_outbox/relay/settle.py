@@ -55,7 +55,10 @@ class Totals:
     released: int = 0
     lost: int = 0
     forwarded: int = 0
-    """How many times one of a route's several publishers has confirmed a message."""
+    """The number of confirmed deliveries on routes that have several publishers.
+
+    A message counts once for each publisher that has confirmed it.
+    """
 
     def add(self, other: Totals) -> None:
         """Add the counts of ``other`` to these counts."""
@@ -105,9 +108,11 @@ def report(
     *,
     is_forwarded: bool = False,
 ) -> Totals:
-    """Send the signals for settled rows, and return the counts. ``lost`` are the rows that were not written.
+    """Send the signals for a batch whose outcomes have been stored, and return the counts.
 
-    ``is_forwarded`` says that the rows are deliveries, whose messages were already reported as published.
+    ``lost`` has the ids of the rows that were not updated, because their lease was lost.
+    ``is_forwarded`` says that the rows are deliveries to one of several publishers. Their messages
+    were already reported as published.
     """
     applied = [
         (each, settlements[each.row_id]) for each in batch.claimed if each.row_id not in lost
@@ -120,7 +125,11 @@ def report(
 def write_patiently(
     database: Database, batch: Batch, write: Callable[[], set[int]], pause: Callable[[float], bool]
 ) -> set[int]:
-    """Call ``write`` until the database answers, and return the ids of the rows whose lease was lost."""
+    """Call ``write`` to store a batch's outcomes, and repeat the call while the database is down.
+
+    Return the ids of the rows that could not be updated. That is every row if the lease expires, or
+    if ``pause`` returns False, before the database is back.
+    """
     attempt = 0
     while True:
         try:
@@ -181,7 +190,7 @@ def _signal(
 
 
 def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | None:
-    """Record that a suspect row is about to be published alone.
+    """Record that a message that may have crashed a relay is about to be published on its own.
 
     A row is suspect if a relay died or lost its lease while it held the row. If the relay crashes
     again now, the crash counts as an attempt of this row.

@@ -1,4 +1,4 @@
-"""A relay that leaves e-mail to other relays, which it runs in threads of their own.
+"""A relay that sends e-mail in separate threads, so that a slow mail server cannot delay events.
 
 A mail server can take minutes for one mail. Each mailer therefore has its own relay, with its own database
 connection, batches and circuit breaker, and none of them can delay events.
@@ -27,7 +27,10 @@ def without_mail(settings: OutboxSettings) -> OutboxSettings:
 
 
 class RelayWithMail(Relay):
-    """The relay that commands and tasks run. It takes the same arguments as ``Relay``."""
+    """A relay that publishes events, and sends e-mail through one additional relay for each mailer.
+
+    Commands and tasks use this class. It takes the same arguments as ``Relay``.
+    """
 
     def __init__(
         self,

@@ -23,7 +23,8 @@ logger = logging.getLogger(__name__)
 
 #: Seconds between two searches for unroutable messages that other relays have tried.
 _SEARCH_INTERVAL = 10.0
-#: Seconds between two runs of ``make_due``, and the maximum seconds that a run spends on one topic.
+#: Seconds between two calls of ``make_due`` that do any work, and the maximum seconds that one call
+#: spends on one topic.
 _MAKE_DUE_INTERVAL, _MAKE_DUE_SECONDS = 5.0, 1.0
 #: The number of rows that ``make_due`` updates in one transaction.
 _MADE_DUE_AT_ONCE = 2000
@@ -43,7 +44,10 @@ class UnroutableMessages:
 
     @property
     def are_expected(self) -> bool:
-        """Return whether unroutable rows may exist, which sets ``Limits.unroutable_apart``."""
+        """Return whether the outbox may contain unroutable messages.
+
+        If it may, claims use a slower query in which such a message blocks only its own topic.
+        """
         return monotonic() < self._expected_until
 
     def record(self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement]) -> None:

@@ -18,7 +18,7 @@ from django_outbox.messages import Message
 from django_outbox.testing.scenario import TOPIC, Killed, Scenario, failing
 from django_outbox.transports import Incoming, Source, SourceUnavailable, Worker
 
-#: The seconds between two looks at the dead letters, which may be expensive to list.
+#: The seconds between two listings of the dead letters, which may be expensive.
 _POLL: Final = 0.05
 #: How often a message may kill its worker before the transport must have dead-lettered it.
 _MAX_DEATHS: Final = 10
@@ -47,11 +47,15 @@ class TransportConformance:
     # The methods that a transport implements.
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """Send the messages in this order, and return when the transport has stored them."""
+        """Send the messages through the transport in this order, and return once it has stored
+        them.
+        """
         raise NotImplementedError(f"{type(self).__name__} must implement publish().")
 
     def create_source(self, consumer: Consumer) -> Source:
-        """Return a new source for the test's queue, as a newly started process would create it."""
+        """Return a new ``Source`` that receives the test's messages, as a newly started process
+        would.
+        """
         raise NotImplementedError(f"{type(self).__name__} must implement create_source().")
 
     def dead_letters(self) -> Sequence[tuple[str, str]]:
@@ -66,25 +70,34 @@ class TransportConformance:
         raise SkipTest(f"{type(self).__name__} does not implement publish_malformed().")
 
     def refusing_writes(self) -> AbstractContextManager[object]:
-        """Return a context manager in which retries and dead letters cannot be stored. Optional.
+        """Return a context manager that makes the transport refuse to store retries and dead
+        letters.
+
+        Implementing this method is optional.
 
         It is entered inside a handler. Acknowledgements should keep working if that is possible.
         """
         raise SkipTest(f"{type(self).__name__} does not implement refusing_writes().")
 
     def outage(self) -> AbstractContextManager[object]:
-        """Return a context manager in which the sources cannot reach the transport. Optional."""
+        """Return a context manager that simulates an outage: no source can reach the transport.
+        Optional.
+        """
         raise SkipTest(f"{type(self).__name__} does not implement outage().")
 
     def crash(self, source: Source) -> None:
-        """Prepare the source for a simulated death of its worker, which will still close it. Optional.
+        """Make the source behave as if its process had been killed. Implementing this is optional.
+
+        The test still calls ``close()`` on the source afterwards.
 
         Implement this method if ``close()`` or ``release()`` removes the evidence of a crash, for
         example by taking back a started attempt. It may be called inside the handler's transaction.
         """
 
     def consume(self, consumer: Consumer, until: Callable[[], bool]) -> None:
-        """Run a new worker until the function returns True, and let it settle its current message.
+        """Run the consumer in a new worker until ``until()`` returns True.
+
+        The worker finishes its current message before it stops.
 
         Override this method only for a transport that has its own loop instead of a ``Source``. The
         tests that interfere with the source are then skipped.
@@ -95,7 +108,9 @@ class TransportConformance:
     # Delivery.
 
     def test_a_message_arrives_unchanged(self) -> None:
-        """The handler gets the payload, the attributes and the headers that were published."""
+        """Check that the handler gets the payload, the attributes and the headers that were
+        published.
+        """
         scenario = self._scenario()
         sent = scenario.message(aggregate="1")
         self._deliver(scenario, sent)
@@ -105,14 +120,16 @@ class TransportConformance:
         _expect(got.headers.get("region"), "eu", "the header 'region'")
 
     def test_a_duplicate_has_no_second_effect(self) -> None:
-        """A message that is published twice is handled once."""
+        """Check that a message that is published twice is handled only once."""
         scenario = self._scenario()
         twice, last = scenario.message(), scenario.message()
         self._deliver(scenario, twice, twice, last)
         _expect(sorted(scenario.effects()), sorted(_ids(twice, last)), "the effects")
 
     def test_a_settled_message_is_not_delivered_again(self) -> None:
-        """After an ack, a retry or a dead letter, the original message is gone."""
+        """Check that a message is not redelivered after it was handled, retried successfully or
+        rejected.
+        """
         self._require_source()
         scenario = self._scenario()
         retried = scenario.message(failing(ValueError(), times=1))
@@ -128,7 +145,7 @@ class TransportConformance:
         _expect(decode.call_count, 1, "the number of messages that the next worker received")
 
     def test_draining_handles_everything_that_is_due(self) -> None:
-        """``Worker.run(until_empty=True)`` returns, and not before the queue is empty."""
+        """Check that ``Worker.run(until_empty=True)`` handles every due message and then returns."""
         self._require_source()
         scenario = self._scenario()
         messages = [scenario.message() for _ in range(30)]
@@ -140,7 +157,9 @@ class TransportConformance:
     # Failures of the handler.
 
     def test_a_failing_message_is_retried_and_then_dead_lettered(self) -> None:
-        """Retries follow the consumer's schedule, and each failure counts as one attempt."""
+        """Check that a failing message is retried after the consumer's delays, and then
+        dead-lettered.
+        """
         scenario = self._scenario(delay=self.retry_delay)
         message = scenario.message(failing(ValueError()))
         self.publish([message])
@@ -151,7 +170,11 @@ class TransportConformance:
         _expect(scenario.effects(), [], "the effects")
 
     def test_a_rejected_message_is_dead_lettered_at_once(self) -> None:
-        """``RejectMessage`` rolls the effect back, and its text is the dead letter's reason."""
+        """Check that ``RejectMessage`` rolls back the handler's changes and dead-letters the
+        message.
+
+        The exception's text must appear in the dead letter's reason.
+        """
         scenario = self._scenario()
         message = scenario.message(failing(RejectMessage(_REASON)))
         self.publish([message])
@@ -160,7 +183,9 @@ class TransportConformance:
         _expect(scenario.effects(), [], "the effects")
 
     def test_a_message_about_an_erased_person_is_acknowledged(self) -> None:
-        """``SubjectErased`` rolls the effect back, and causes no retry and no dead letter."""
+        """Check that ``SubjectErased`` rolls back the handler's changes, without a retry or a dead
+        letter.
+        """
         scenario = self._scenario()
         erased = scenario.message(failing(SubjectErased("the person has been erased.")))
         last = scenario.message()
@@ -173,7 +198,7 @@ class TransportConformance:
         _expect(list(self.dead_letters()), [], "the dead letters")
 
     def test_a_postponed_message_waits_and_uses_no_attempt(self) -> None:
-        """``PostponeMessage`` delays a message more often than it has attempts."""
+        """Check that ``PostponeMessage`` delays a message and does not count as an attempt."""
 
         def postpone(call: int) -> None:
             if call <= 4:
@@ -188,7 +213,9 @@ class TransportConformance:
         _expect(scenario.effects(), _ids(message), "the effects")
 
     def test_a_malformed_message_is_dead_lettered(self) -> None:
-        """A message that cannot be decoded neither stops the worker nor is dropped."""
+        """Check that a message that cannot be decoded is dead-lettered, and that the worker
+        continues.
+        """
         scenario = self._scenario()
         self.publish_malformed()
         good, has_dead_letter = scenario.message(), self._has_dead_letter()
@@ -199,11 +226,11 @@ class TransportConformance:
     # Order.
 
     def test_a_waiting_message_is_not_overtaken(self) -> None:
-        """Later messages of an aggregate wait while an earlier one is retried."""
+        """Check that later messages of an aggregate wait while an earlier one is retried."""
         self._check_order(batch=None)
 
     def test_a_waiting_message_is_not_overtaken_in_a_batch(self) -> None:
-        """The order of an aggregate also holds when a failed batch is split."""
+        """Check that an aggregate's messages stay in order when a batch fails and is split."""
         self._check_order(batch=4)
 
     def _check_order(self, batch: int | None) -> None:
@@ -234,7 +261,9 @@ class TransportConformance:
     # The death of a worker.
 
     def test_a_message_is_not_acknowledged_before_the_commit(self) -> None:
-        """If a worker dies after the handler and before the commit, the message is delivered again."""
+        """Check that a message is redelivered if its worker dies after the handler but before the
+        commit.
+        """
         self._require_source()
         scenario = self._scenario()
         connection = connections[scenario.alias]
@@ -259,7 +288,9 @@ class TransportConformance:
         _expect(scenario.effects(), _ids(message), "the effects")
 
     def test_a_lost_ack_repeats_no_effect(self) -> None:
-        """If a worker dies between the commit and the ack, the next worker skips the message."""
+        """Check that a message is not handled twice if its worker dies between the commit and the
+        ack.
+        """
         self._require_source()
         scenario = self._scenario()
         message, source = scenario.message(aggregate="a"), self.create_source(scenario.consumer)
@@ -273,7 +304,9 @@ class TransportConformance:
         _expect(list(self.dead_letters()), [], "the dead letters")
 
     def test_a_poison_message_is_dead_lettered_and_its_neighbours_are_not(self) -> None:
-        """A message that kills every worker runs out of attempts."""
+        """Check that a message that crashes every worker is dead-lettered, and that the others are
+        handled.
+        """
         self._require_source()
         scenario = self._scenario()
         first, poison, last = (scenario.message(each) for each in (None, self._die, None))
@@ -296,14 +329,14 @@ class TransportConformance:
     # Failures of the transport.
 
     def test_a_message_stays_if_its_dead_letter_cannot_be_written(self) -> None:
-        """The original is not acknowledged until its dead letter is stored."""
+        """Check that a rejected message stays in the queue while its dead letter cannot be stored."""
         scenario = self._scenario()
         message = self._fail_while_writes_are_refused(scenario, failing(RejectMessage(_REASON)))
         self._consume(scenario, self._has_dead_letter())
         self._expect_dead_letter(message, "")
 
     def test_a_message_stays_if_its_retry_cannot_be_written(self) -> None:
-        """The original is not acknowledged until its retry is stored."""
+        """Check that a failed message stays in the queue while its retry cannot be stored."""
         scenario = self._scenario()
         message = self._fail_while_writes_are_refused(scenario, failing(ValueError(), times=1))
         self._consume(scenario, lambda: scenario.has_returned(message))
@@ -312,7 +345,11 @@ class TransportConformance:
     def _fail_while_writes_are_refused(
         self, scenario: Scenario, fail: Callable[[int], None]
     ) -> Message:
-        """Let one worker fail on a new message and stop, while the transport refuses writes."""
+        """Publish a message, and make its handler fail while the transport refuses to store the
+        outcome.
+
+        The worker then stops. Return the message.
+        """
         refusing = self.refusing_writes()
 
         def refuse_and_fail(call: int) -> None:
@@ -327,7 +364,9 @@ class TransportConformance:
         return message
 
     def test_the_worker_continues_after_an_outage(self) -> None:
-        """The source reports an outage as ``SourceUnavailable``, reconnects and loses nothing."""
+        """Check that the source raises ``SourceUnavailable`` in an outage, reconnects and loses no
+        message.
+        """
         self._require_source()
         outage, scenario = self.outage(), self._scenario()
         before, during, after = scenario.message(), scenario.message(), scenario.message()
@@ -384,7 +423,9 @@ class TransportConformance:
         raise Killed
 
     def _limited(self, condition: Callable[[], object]) -> Callable[[], bool]:
-        """Return the condition as a function that raises ``AssertionError`` after the timeout."""
+        """Wrap the condition, so that it raises ``AssertionError`` if it is still false after the
+        timeout.
+        """
         deadline = monotonic() + self.timeout
 
         def is_met() -> bool:
@@ -400,7 +441,7 @@ class TransportConformance:
         return is_met
 
     def _has_dead_letter(self) -> Callable[[], bool]:
-        """Return a condition that lists the dead letters at most once in each poll interval."""
+        """Return a function that says whether a dead letter exists, without listing them too often."""
         found, next_look = False, 0.0
 
         def has_dead_letter() -> bool:

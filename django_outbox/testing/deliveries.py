@@ -1,4 +1,4 @@
-"""How ``outbox.drain()`` runs the database transport."""
+"""Support for the database transport in the test helper ``Outbox.drain()``."""
 
 from __future__ import annotations
 
@@ -19,12 +19,17 @@ from django_outbox.relay.process import Stop
 from django_outbox.routing import Route, Routes
 from django_outbox.signals import consumer_failed
 
-#: The longest delay that a consumer can declare.
+#: The retry delay that consumers get during ``Outbox.drain()``, so that no retry becomes due in a
+#: test. It is the longest delay that a consumer can declare.
 _NOT_IN_A_TEST = timedelta(days=30)
 
 
 def only_to(settings: OutboxSettings, aliases: Collection[str]) -> OutboxSettings:
-    """Return settings in which a route that names one of these publishers names no other."""
+    """Return a copy of the settings in which routes that use one of ``aliases`` use only that
+    publisher.
+
+    Tests use this to keep the database transport of a route but skip its brokers.
+    """
 
     def narrowed(route: Route) -> Route:
         alias = next((each for each in route.publishers if each in aliases), None)

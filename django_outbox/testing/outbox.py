@@ -65,8 +65,8 @@ if TYPE_CHECKING:
 _MESSAGES_SHOWN = 20
 _PAYLOAD_SHOWN = 1_000
 
-#: Confirm messages that no local consumer handles. They are meant for other services, which do not
-#: run in a test.
+#: The publisher options that tests use. They confirm messages that no local consumer handles,
+#: because those are meant for other services, which do not run in a test.
 _LOCAL = {"WITHOUT_CONSUMER": "confirm"}
 _ANYTHING: Any = object()
 #: The upper limit of the random retry delay. It is so high that no retry is due during a test.
@@ -325,7 +325,7 @@ class OutboxTestMixin:
             cls.outbox = Outbox() if has_database else _GuardedOutbox(remedy)
 
     def setUp(self) -> None:
-        """Start with an empty ``locmem.outbox``."""
+        """Empty ``locmem.outbox`` and the list of captured webhooks before each test."""
         super().setUp()  # type: ignore[misc]
         forget_captured()
 
@@ -363,7 +363,11 @@ class ScriptedPublisher(InProcessPublisher):
 
 
 def _publishers_for_documents(recorder: _Recorder, *, is_local: bool) -> dict[str, _Recorder]:
-    """Return the publishers, by alias, that capture e-mail and keep incoming webhooks from a test's publisher."""
+    """Return the publishers that ``drain()`` uses for e-mail and incoming webhooks, by alias.
+
+    E-mail goes to ``django.core.mail.outbox``. Incoming webhooks go to the local consumers, even if
+    the test has passed its own publisher.
+    """
     routes = outbox_settings().routes
     wrapped: dict[str, Publisher] = {
         alias: capturing_publisher(alias) for alias in routes.of_kind(Kind.MAIL).publishers
@@ -427,7 +431,10 @@ class _Recorder(InProcessPublisher):
         self.failures: list[str] = []
 
     def beside(self, publisher: Publisher) -> _Recorder:
-        """Return a wrapper for another publisher that simulates nothing, and adds its failures to these."""
+        """Return a ``_Recorder`` for another publisher, which shares this one's list of failures.
+
+        The new recorder simulates no delivery problems.
+        """
         other = _Recorder(
             publisher, twice=False, late=timedelta(0), out_of_order=False, failing_first=False
         )

@@ -18,12 +18,14 @@ TOPIC: Final = "conformance.tested"
 
 
 class Killed(KeyboardInterrupt):
-    """Stands for the death of the process: the worker ends without settling its message."""
+    """An exception that simulates a killed process: the worker ends without acknowledging its
+    message.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of the handler, with its monotonic time."""
+    """A record of one call of the test's handler: the message, and the monotonic time of the call."""
 
     message: Message
     at: float
@@ -32,7 +34,8 @@ class Call:
 class Scenario:
     """A consumer that records its calls, and fails for the messages that a test chooses.
 
-    The handler's effect is a row in the inbox table, so that the suite needs no model of its own.
+    The handler writes one extra row to the inbox table for each call. A test reads these rows to
+    see which calls were committed, so the suite needs no model of its own.
     """
 
     def __init__(
@@ -56,7 +59,11 @@ class Scenario:
     def message(
         self, script: Callable[[int], object] | None = None, *, aggregate: str = ""
     ) -> Message:
-        """Return a new message. The handler calls ``script`` with the number of its call, from 1."""
+        """Return a new message for the test to publish.
+
+        Each time the handler receives it, the handler calls ``script`` with the number of that
+        call, starting at 1. The script can raise an exception to make the handler fail.
+        """
         message = Message(
             id=uuid4(),
             topic=TOPIC,
@@ -85,7 +92,9 @@ class Scenario:
         return all(str(each.id) in self._returned for each in messages)
 
     def effects(self) -> list[str]:
-        """Return the ids of the messages whose effects are committed, in the order of the calls."""
+        """Return the id of the message of each handler call that was committed, in the order of the
+        calls.
+        """
         rows = ProcessedMessage.objects.using(self.alias).filter(consumer=self._effect)
         return list(rows.order_by("sequence").values_list("topic", flat=True))
 
@@ -110,7 +119,9 @@ class Scenario:
 
 
 def failing(error: BaseException, times: int = 1_000) -> Callable[[int], None]:
-    """Return a script that raises the error in the first ``times`` calls."""
+    """Return a function for ``Scenario.message()`` that raises ``error`` in the first ``times``
+    calls.
+    """
 
     def script(call: int) -> None:
         if call <= times:

@@ -23,13 +23,18 @@ class Outbox(HealthCheck):  # type: ignore[misc] # it has no types
     database: str | None = None
     """The database alias. If it is None, the database that the outbox writes to is used."""
     max_age: timedelta | None = None
-    """How long a message may be due. If it is None, ``OUTBOX["ALERT_AGE"]`` is used."""
+    """How long a due message may wait before the check fails. The default is
+    ``OUTBOX["ALERT_AGE"]``.
+    """
     max_dead: int | None = None
     """The number of dead messages that is allowed. If it is None, there is no limit."""
     require_relay: bool = True
     """Whether the check fails if no relay is running or a relay has disappeared."""
     whole_flow: bool = False
-    """Whether problems of queues and consumers, and brokers that are unreachable while idle, fail the check."""
+    """Whether the check also covers consumers, their queues, and idle connections to brokers.
+
+    By default, it fails only for problems with publishing and for unresolved external requests.
+    """
 
     def run(self) -> None:
         """Run the check.

@@ -17,7 +17,8 @@ from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
 from django_outbox.operations.stats import Stats, collect_stats
 from django_outbox.operations.status import collect_status
 
-#: The codes that fail the check by default, in the order in which the response lists them.
+#: The codes of the problems that fail the health check by default, in the order in which the
+#: response lists them.
 _BASIC: Final = ("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead")
 #: Warnings that are a normal part of retrying, and never fail the check.
 _HARMLESS: Final = ("retrying", "blocked")
@@ -32,7 +33,10 @@ def stats_and_problems(
     *,
     with_all_stats: bool = False,
 ) -> tuple[Stats | None, list[Diagnosis]]:
-    """Return the statistics, or None if the database cannot be read, and the problems that fail the check."""
+    """Return the outbox's statistics, and the problems that make the health check fail.
+
+    The statistics are None if the database cannot be read.
+    """
     alias = database or outbox_alias()
     collect = collect_status if whole_flow or with_all_stats else collect_stats
     try:
@@ -57,7 +61,10 @@ def stats_and_problems(
 
 
 def public_text(diagnosis: Diagnosis) -> str:
-    """Return the description of a problem, which names no message, host or error."""
+    """Return a problem's summary and advice, for a response that anyone may read.
+
+    The details are left out, because they can name messages, hosts and errors.
+    """
     return f"{diagnosis.summary} {diagnosis.advice}".rstrip()
 
 
@@ -74,13 +81,18 @@ class HealthView(View):
     database: str | None = None
     """The database alias. If it is None, the database that the outbox writes to is used."""
     max_age: timedelta | None = None
-    """How long a message may be due. If it is None, ``OUTBOX["ALERT_AGE"]`` is used."""
+    """How long a due message may wait before the check fails. The default is
+    ``OUTBOX["ALERT_AGE"]``.
+    """
     max_dead: int | None = None
     """The number of dead messages that is allowed. If it is None, there is no limit."""
     require_relay: bool = True
     """Whether the check fails if no relay is running or a relay has disappeared."""
     whole_flow: bool = False
-    """Whether problems of queues and consumers, and brokers that are unreachable while idle, fail the check."""
+    """Whether the check also covers consumers, their queues, and idle connections to brokers.
+
+    By default, it fails only for problems with publishing and for unresolved external requests.
+    """
     show_stats: bool = False
     """Whether the response includes the statistics. The view does not authenticate requests."""
 

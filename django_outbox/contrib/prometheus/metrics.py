@@ -67,9 +67,11 @@ def topic_label(topic: str) -> str:
 #
 # If several processes share one port, ``PROMETHEUS_MULTIPROC_DIR`` sums them like any other metric.
 
-#: Buckets in seconds. They range from a typical confirmation to a timeout, which takes 20 seconds.
+#: The histogram buckets for the duration of a call, in seconds. They range from a typical
+#: confirmation to a timeout, which takes 20 seconds.
 _CALL_BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 20, 30)
-#: Buckets in seconds. They range from an immediate wake-up to an outage of twelve hours.
+#: The histogram buckets for a message's delay, in seconds. They range from an immediate wake-up to
+#: an outage of twelve hours.
 _DELAY_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600, 14400, 43200)
 
 

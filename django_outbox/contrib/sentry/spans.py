@@ -16,7 +16,8 @@ ORIGIN: Final = "auto.queue.django_outbox"
 
 Attributes: TypeAlias = Mapping[str, str | int | float]
 
-#: Untyped, because the installed version declares only one of the two APIs.
+#: The sentry_sdk module without type checks, because each version declares only one of the two
+#: APIs.
 _sdk: Any = sentry_sdk
 
 
