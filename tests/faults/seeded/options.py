@@ -70,7 +70,7 @@ def choose(seed, transport, overrides):
         celery=dice.random() < 0.4 and not on_database,
         wakeup=dice.choice(["poll", "auto"]),
         repeatable_read=dice.random() < 0.3,
-        retention=dice.choice([0, 4, 600]),
+        retention=dice.choice([0, 8, 600]),
         large_payloads=dice.random() < 0.3,
         handler_seconds=dice.choice([0.001, 0.02, 0.04]),
     )
