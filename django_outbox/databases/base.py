@@ -729,11 +729,21 @@ class Database(ABC):
         :raises ImproperlyConfiguredOutbox: If autocommit is off, because the transaction would
             never be committed.
         """
-        connection = self.connection
-        if not compat.in_atomic_block(connection) and not connection.get_autocommit():
-            raise ImproperlyConfiguredOutbox(AUTOCOMMIT_IS_OFF.format(alias=self.alias))
+        self.require_autocommit()
         with self.atomic(), self.connection.cursor() as cursor:
             yield cursor
+
+    def require_autocommit(self) -> None:
+        """Raise ``ImproperlyConfiguredOutbox`` if autocommit is off outside ``atomic()``.
+
+        Django also reports autocommit as off if the connection broke while Django was turning it on,
+        after connecting or after a transaction. That is an outage, so ``InterfaceError`` is raised.
+        """
+        connection = self.connection
+        if not compat.in_atomic_block(connection) and not connection.get_autocommit():
+            raise self.loss or ImproperlyConfiguredOutbox(
+                AUTOCOMMIT_IS_OFF.format(alias=self.alias)
+            )
 
     @contextmanager
     def transaction_between_claims(self) -> Iterator[CursorWrapper]:

@@ -421,7 +421,8 @@ class DatabaseSource(Source):
                 ) from error
             if not is_transient(error):
                 raise
-            if not self._database.is_in_transaction:
+            # Not is_in_transaction, which can also be true for a connection that is merely broken.
+            if not compat.in_atomic_block(self._database.connection):
                 self._database.connection.close()
             cause = class_name(error.__cause__ or error)
             raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error

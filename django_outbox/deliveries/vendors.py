@@ -13,7 +13,7 @@ from django.db.backends.utils import CursorWrapper
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
-from django_outbox.databases.base import AUTOCOMMIT_IS_OFF, CLAIM_LOCK_TIMEOUT, WorkListener
+from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
 from django_outbox.databases.connecting import leads_to_server
 from django_outbox.databases.errors import is_void_plan
@@ -303,8 +303,7 @@ class PostgreSQLStore(DeliveryStore):
         """
         connection = self.database.connection
         is_ours = not compat.in_atomic_block(connection)
-        if is_ours and not connection.get_autocommit():
-            raise ImproperlyConfiguredOutbox(AUTOCOMMIT_IS_OFF.format(alias=self.database.alias))
+        self.database.require_autocommit()
         commands = [_SETTINGS] if is_ours else []
         commands += [each.replace(IDS, _ANY_ID) for each in statements]
         with connection.cursor() as cursor:
