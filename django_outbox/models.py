@@ -835,7 +835,7 @@ class StoredDeadLetter(models.Model):
 
     id = models.BigAutoField(primary_key=True)
     # Identifies the broker's message, so that a redelivery adds no row.
-    fingerprint = ExactCharField(max_length=64, unique=True)
+    fingerprint = ExactCharField(max_length=64)
     # The broker's alias and its dead-letter queue, as "alias:queue".
     queue = ExactCharField(_("dead-letter queue"), max_length=400)
     original_queue = UnicodeTextField(_("queue"), blank=True)
@@ -859,6 +859,9 @@ class StoredDeadLetter(models.Model):
         default_permissions = ()
         verbose_name = _("stored dead letter")
         verbose_name_plural = _("stored dead letters")
+        constraints = [
+            models.UniqueConstraint(name="django_outbox_letter_once", fields=["fingerprint"])
+        ]
         indexes = [
             models.Index(name="django_outbox_letter_queue", fields=["status", "queue", "id"]),
             models.Index(name="django_outbox_letter_changed", fields=["status", "changed_at"]),

@@ -33,4 +33,5 @@ class MovesDeadLetters(bootsteps.StartStopStep):
     def stop(self, worker: Any) -> None:
         self._running.close()
 
-    terminate = stop
+    def terminate(self, parent: Any) -> None:
+        self._running.close()

@@ -454,10 +454,11 @@ class Database(ABC):
         Only a worker that owns its connection should turn this on.
         """
 
-    def insert_missing(self, rows: Sequence[Model]) -> None:
+    def insert_missing(self, rows: Sequence[Model], *, in_order: bool = False) -> None:
         """Insert instances of one model in the caller's transaction.
 
-        An instance that would violate a unique constraint is skipped without an error.
+        An instance that would violate a unique constraint is skipped without an error. With ``in_order``, the
+        new rows get increasing ids, as they always do in a SQL database.
         """
         type(rows[0])._base_manager.using(self.alias).bulk_create(rows, ignore_conflicts=True)
 

@@ -15,7 +15,7 @@ class Migration(migrations.Migration):
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 (
                     "fingerprint",
-                    django_outbox.databases.columns.ExactCharField(max_length=64, unique=True),
+                    django_outbox.databases.columns.ExactCharField(max_length=64),
                 ),
                 (
                     "queue",
@@ -66,6 +66,11 @@ class Migration(migrations.Migration):
                 "verbose_name_plural": "stored dead letters",
                 "default_permissions": (),
                 "required_db_features": ("supports_expression_defaults",),
+                "constraints": [
+                    models.UniqueConstraint(
+                        fields=("fingerprint",), name="django_outbox_letter_once"
+                    )
+                ],
                 "indexes": [
                     models.Index(
                         fields=["status", "queue", "id"], name="django_outbox_letter_queue"

@@ -288,7 +288,7 @@ class MongoDB(Database):
             raise HeldByWorker(max_wait) from error
         return {ids[position] for position in written.upserted_ids or ()}
 
-    def insert_missing(self, rows: Sequence[Model]) -> None:
+    def insert_missing(self, rows: Sequence[Model], *, in_order: bool = False) -> None:
         meta: Any = rows[0]._meta
         [unique] = (each for each in meta.constraints if isinstance(each, UniqueConstraint))
 
@@ -297,12 +297,16 @@ class MongoDB(Database):
             return column
 
         changes = []
-        for row in rows:
+        with database_errors():
+            first = take_numbers(self.connection, len(rows)).first if in_order else None
+        for position, row in enumerate(rows):
             values = {
                 field.column: field.get_db_prep_save(getattr(row, field.attname), self.connection)
                 for field in meta.local_concrete_fields
                 if not field.primary_key
             }
+            if first is not None:
+                values["id"] = first + position
             key = {column: values.pop(column) for column in map(column_of, unique.fields)}
             changes.append(_insert_missing(key, values))
         with database_errors():
@@ -585,8 +589,8 @@ _PROCESSED = ("topic", "aggregate_type", "aggregate_id", "sequence")
 def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str) -> UpdateOne:
     """Return an operation that inserts a document unless one matches the filter ``key``.
 
-    An existing document keeps its values. A new document gets a random id, because these documents
-    are never ordered by id.
+    An existing document keeps its values. A new document gets a random id, unless ``values``
+    has one.
     """
     new = {"$literal": {"id": random.getrandbits(63), **values}}
     merged = {"$mergeObjects": [new, computed, "$$ROOT"]}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
@@ -63,7 +63,7 @@ def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: 
     """
     if not isinstance(queue.store, MovableStore):
         raise DeadLettersUnavailable(f"The broker of {queue.name!r} cannot move dead letters.")
-    if not _is_per_tenant():
+    if configured() is None:
         _prepare(outbox_alias())  # Receive nothing that cannot be stored.
     return queue.store.move(queue.name, partial(_keep, queue), is_stopped)
 
@@ -148,7 +148,7 @@ def moving_in_background(stop: Stop) -> Iterator[None]:
     """Run the mover in a thread until the block ends. The thread avoids Django's pool, so the process may fork."""
 
     def run(mover: DeadLetterMover) -> None:
-        for alias in connections if _is_per_tenant() else [outbox_alias()]:
+        for alias in connections if configured() else [outbox_alias()]:
             connections[alias] = own_connection(alias)
         mover.run(stop)
 
@@ -171,22 +171,26 @@ def _release_connections() -> None:
 
 def _in_words(error: Exception) -> str:
     """Describe an error. The text of other libraries' errors is left out, because it may quote a message."""
-    if isinstance(error, UnknownTenant):
-        return "their tenant does not exist"
     return str(error) if isinstance(error, OutboxError | EncryptionError) else class_name(error)
 
 
 # Writing the rows.
 
 
-def _is_per_tenant() -> bool:
+@contextmanager
+def _in_tenant(name: str | None) -> Iterator[None]:
+    """Activate the tenant whose table gets a dead letter. If it is unknown, keep the process's own tenant."""
     hook = configured()
-    return hook is not None and not hook.is_shared(StoredDeadLetter)
+    with ExitStack() as stack:
+        if hook is not None and name:
+            with suppress(UnknownTenant):
+                stack.enter_context(hook.activate(name))
+        yield
 
 
 def _prepare(alias: str) -> None:
     if not has_table(StoredDeadLetter, alias):
-        hint = "they name no tenant, or " if _is_per_tenant() else ""
+        hint = "they name no known tenant, or " if configured() else ""
         raise DeadLettersUnavailable(
             f"{hint}the database {alias!r} has no table for dead letters. Run migrate."
         )
@@ -198,19 +202,19 @@ def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
     """Commit the dead letters. Return an empty string for each stored one, and a reason for each other one."""
     __traceback_hide__ = True
     refusals = [f"larger than {LARGEST:,} bytes" if each.size > LARGEST else "" for each in taken]
-    hook = configured() if _is_per_tenant() else None
+    hook = configured()
     by_tenant: defaultdict[str | None, list[int]] = defaultdict(list)
     for position, each in enumerate(taken):
         if not refusals[position]:
             by_tenant[_tenant(each.letter) if hook else None].append(position)
     for tenant, positions in by_tenant.items():
         try:
-            with hook.activate(tenant) if hook and tenant is not None else nullcontext():
+            with _in_tenant(tenant):
                 if hook:
                     _prepare(outbox_alias())
                 for part in _by_size([taken[each] for each in positions]):
                     _store(outbox_alias(), queue, part)
-        except (DatabaseError, OutboxError, EncryptionError, UnknownTenant) as error:
+        except (DatabaseError, OutboxError, EncryptionError) as error:
             if hook is None:
                 raise
             for position in positions:  # One tenant's problem must not block the others.
@@ -249,7 +253,7 @@ def _store(alias: str, queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> 
             found = stored.filter(fingerprint__in=list(rows)).values_list("fingerprint", flat=True)
             known = set(found)
             if new := [row for key, row in rows.items() if key not in known]:
-                database.insert_missing(new)
+                database.insert_missing(new, in_order=True)
             for key in sorted(key for key in known if by_print[key].may_recur):
                 # A requeued message that fails again within a second has the same bytes, so this may be a
                 # new dead letter. Showing a redelivery again is better than losing that one.

@@ -123,7 +123,7 @@ def test_a_redelivery_adds_no_row_and_does_not_undo_a_discard(plant, monkeypatch
 
 
 def test_nothing_is_acknowledged_if_the_commit_fails(plant, database, monkeypatch):
-    def fail(self, rows):
+    def fail(self, rows, **options):
         raise OperationalError
 
     give_up(plant, make_message())

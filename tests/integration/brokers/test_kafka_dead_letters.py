@@ -120,6 +120,8 @@ def test_letters_are_moved_to_the_table_once_and_requeued_from_there(
     give_up(group, gone, again, kept)
     command("--discard", "--id", str(gone.id), "--reason", "merged")
     outbox_settings(**{**group.outbox, "CONSUMERS": {"DEAD_LETTERS_IN": "table"}})
+    # The test broker reports too low an end offset after a batch of several records.
+    monkeypatch.setattr("django_outbox.kafka.dead_letters._MOVED_PORTION", 1)
     with monkeypatch.context() as patch:  # The process ends after the commit.
         patch.setattr("django_outbox.kafka.dead_letters.KafkaDeadLetters._remove", lambda *_: [])
         command("--move")

@@ -314,7 +314,9 @@ def dead_letters():
     plant.wait_for_dead(3)
     with override_settings(OUTBOX=outbox):
         visit = move_queue(dead_letter_queues()[plant.dead_letter_queue])
-        assert (visit.moved, visit.refused.total()) == ((3, 0) if is_shared else (2, 1))
+        # The unknown tenant's letter needs a table that belongs to no tenant.
+        has_common_table = is_shared or "acme" in connections
+        assert (visit.moved, visit.refused.total()) == ((3, 0) if has_common_table else (2, 1))
         for name in NAMES:
             with tenant(name):
                 stored = set(StoredDeadLetter.objects.values_list("message_id", flat=True))
