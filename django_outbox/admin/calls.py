@@ -24,8 +24,9 @@ from django_outbox.admin.inbox import ByMessageId
 from django_outbox.exceptions import OutboxError
 from django_outbox.idempotency.calls import idempotency_key, resolve
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
+from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.dead_letters import shortfall
-from django_outbox.operations.dead_letters_of_calls import requeue_for
+from django_outbox.operations.dead_letters_of_calls import requeue_for, resolution
 from django_outbox.operations.selection import every_message
 
 if TYPE_CHECKING:
@@ -220,16 +221,24 @@ def resolve_page(
     took_effect = form.cleaned_data["effect"] == "yes"
     reason, outcome = form.cleaned_data["reason"], form.cleaned_data.get("outcome")
     what = gettext("It took effect") if took_effect else gettext("It had no effect")
-    audit_rows(request, calls, what, reason)
     logged = chosen.filter(pk__in=[call.pk for call in calls])
-    number = resolve(logged, took_effect=took_effect, outcome=outcome, reason=reason)
+    which = ", ".join(f"{call.consumer}: {call.message_id}" for call in calls)
+    with audited("calls.resolve", which, by=Actor.of_request(request), reason=reason) as entry:
+        audit_rows(request, calls, what, reason)
+        entry.count = number = resolve(
+            logged, took_effect=took_effect, outcome=outcome, reason=reason
+        )
+        requeued = (
+            _requeue(admin, request, calls, reason) if form.cleaned_data.get("requeue") else 0
+        )
+        entry.details = resolution(took_effect, requeued)
     words = ngettext(
         "%d call resolved. Now replay its message so that the consumer can finish processing it.",
         "%d calls resolved. Now replay their messages so that the consumers can finish"
         " processing them.",
         number,
     )
-    if form.cleaned_data.get("requeue") and _requeue(admin, request, calls, reason):
+    if requeued:
         words = ngettext("%d call resolved.", "%d calls resolved.", number)
     admin.message_user(request, words % number, messages.SUCCESS)
     back = admin.page_address(calls[0].pk) if len(calls) == 1 else admin.list_address()

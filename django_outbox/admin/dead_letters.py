@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django import forms
 from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
@@ -23,6 +25,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 from django_outbox.admin.actions import ReasonForm
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.bulk import BulkAction
 from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
 from django_outbox.causes import CAUSE_LENGTH
@@ -30,11 +33,14 @@ from django_outbox.consumers.dead_letters import Decision
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
-from django_outbox.exceptions import OutboxError
+from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.messages import Message
+from django_outbox.models import AuditEntry
+from django_outbox.operations.audit import Actor, audited, described
+from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.dead_letter_queues import ON_BROKER
 from django_outbox.operations.dead_letter_stores import AllDeadLetters
-from django_outbox.operations.dead_letters import SearchableStore, content, shortfall
+from django_outbox.operations.dead_letters import content, shortfall
 from django_outbox.operations.selection import Selection
 
 
@@ -79,8 +85,64 @@ class LetterForm(FilterForm):
 #: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
 #: it does not ask for a reason.
 _REVEAL = "reveal"
-#: An action on all matching dead letters starts no further chunk after this many seconds.
-_SECONDS = 5.0
+
+
+class BulkOnLetters(BulkAction):
+    """Requeues or discards the dead letters of one queue, in whichever store has that queue."""
+
+    admin: MessagesAdmin
+
+    def __init__(self, admin: MessagesAdmin, request: HttpRequest, name: str) -> None:
+        super().__init__(admin, request, f"dead_letters.{name}")
+        self.name, self.action = name, ACTIONS[name]
+
+    def is_permitted(self) -> bool:
+        """Return whether the user has the action's permission."""
+        return self.admin.may(self.request, self.name)
+
+    def work(self, step: Step) -> bool:
+        """Change the next dead letters, and return whether no more can be changed."""
+        plan, queue = step.plan, step.plan["queue"]
+        stores = AllDeadLetters(needs_database=True, is_bounded=True)
+        if queue not in stores.queues():
+            return True  # A queue that is not in the settings is listed only while it has dead letters.
+        selection = replace(Selection.from_json(plan[SELECTION]), after=plan["after"])
+        visit = stores.store_of(queue).change(
+            queue, selection, self.action.decision, reason=plan["reason"], seconds=step.seconds_left
+        )
+        changed, problem = visit.requeued + visit.discarded, shortfall(queue, visit)
+        if visit.interruption:
+            step.record(changed)
+            raise DeadLettersUnavailable(problem)
+        # A table continues after the last row. A broker's queue is read from its start in each step, so
+        # it is finished when a step changes nothing, and only that step counts what was refused.
+        done, named = plan.get("done", 0) + changed, len(selection.message_ids)
+        has_rest = visit.seen < visit.total and not 0 < named <= done
+        goes_on = has_rest and bool(visit.last or changed)
+        if has_rest and not goes_on:
+            text = _(
+                "Only the first %d dead letters were read. Use outbox_dead_letters for the rest."
+            )
+            problem = f"{problem} {text % visit.seen}".strip()
+        refused = visit.refused.total() if visit.last or not goes_on else 0
+        step.record(
+            changed,
+            refused,
+            after=visit.last,
+            done=done,
+            note=problem or plan.get("note", ""),
+            total=done + visit.total - visit.seen,
+        )
+        return not goes_on
+
+    def report(self, entry: AuditEntry) -> str:
+        """Return how many dead letters were changed."""
+        return str(self.action.done % entry.count)
+
+    def origin(self, entry: AuditEntry) -> str:
+        """Return the path of the page of dead letters."""
+        name = "admin:django_outbox_outboxmessage_dead_letters"
+        return reverse(name, current_app=self.admin.admin_site.name)
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
@@ -92,6 +154,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "title": _("Dead letters"),
         "form": form,
         "reason": ReasonForm(),
+        "key": uuid4(),
         "is_revealed": revealed,
         "actions": [
             (name, action.title) for name, action in ACTIONS.items() if admin.may(request, name)
@@ -109,14 +172,14 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             if revealed:
                 _audit_reveal(admin, request, queue, letter_id)
             elif request.method == "POST":
-                return _apply(admin, request, store, queue, selection)
+                return _apply(admin, request, queue, selection)
             if letter_id:
                 selection = replace(selection, message_ids=(letter_id,))
             # Add the links to the other queues first, so that they appear even if this one fails.
             context |= {"queue": queue, "numbers": _tabs(stores, queue)}
             context["waits_for_move"] = queue.endswith(ON_BROKER)
             context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
-            if found.is_paged:
+            if found.is_paged or found.is_cut:
                 context["shown_at"] = read_clock(outbox_alias()).isoformat()
             context["shown"] = ",".join(str(letter.id) for letter in found.letters)
             if letter_id:
@@ -158,25 +221,29 @@ def _audit_reveal(
         raise PermissionDenied
     if letter_id is None:
         raise BadRequest("The id of the dead letter is missing.")
-    audit_selection(request, f"{queue}: {letter_id}", _("Personal data revealed"))
+    with audited(
+        "dead_letters.reveal", f"{queue}: {letter_id}", by=Actor.of_request(request)
+    ) as entry:
+        audit_selection(request, f"{queue}: {letter_id}", _("Personal data revealed"))
+        entry.count = 1
 
 
 def _apply(
     admin: MessagesAdmin,
     request: HttpRequest,
-    store: SearchableStore,
     queue: str,
     filters: Selection,
 ) -> HttpResponse:
-    """Write the audit log, then requeue or discard the selected dead letters."""
+    """Start the action that requeues or discards the selected dead letters."""
     name = request.POST.get("action", "")
     if name not in ACTIONS or not admin.may(request, name):
         raise PermissionDenied
-    action, form = ACTIONS[name], ReasonForm(request.POST)
+    form = ReasonForm(request.POST)
     chosen = request.POST.getlist(ACTION_CHECKBOX_NAME)
     if "everything" in request.POST:  # that was shown, and nothing that came later
         chosen = request.POST.get("shown", "").split(",")
-    takes_all = "everything" in request.POST and "shown_at" in request.POST
+    is_paged = "everything" in request.POST and "shown" not in request.POST
+    takes_all = "shown_at" in request.POST and (is_paged or "whole_queue" in request.POST)
     if not form.is_valid() or not (chosen or takes_all):
         admin.message_user(
             request, _("Select at least one dead letter and enter a reason."), messages.WARNING
@@ -184,22 +251,17 @@ def _apply(
         return HttpResponseRedirect(request.get_full_path())
     selection = _until(filters, request.POST["shown_at"]) if takes_all else _by_ids(chosen)
     which = f"{queue}: {selection.describe() if takes_all else ', '.join(chosen)}"
-    audit_selection(request, which, str(action.title), form.cleaned_data["reason"])
-    visit = store.change(queue, selection, action.decision, seconds=_SECONDS)
-    done = visit.requeued + visit.discarded
-    admin.message_user(request, action.done % done, messages.SUCCESS if done else messages.WARNING)
-    if problem := shortfall(queue, visit):
-        admin.message_user(request, problem, messages.ERROR)
-    elif takes_all and visit.seen < visit.total:
-        text = _("Dead letters that remain: %d. Repeat the action, or use outbox_dead_letters.")
-        admin.message_user(request, text % (visit.total - visit.seen), messages.WARNING)
-    elif visit.seen < visit.total and done < len(chosen):
-        text = _("Only the first %d dead letters were read. Use outbox_dead_letters for the rest.")
-        admin.message_user(request, text % visit.seen, messages.WARNING)
+    title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
     left = request.GET.copy()
     left.pop("id", None)
     left.pop("after", None)
-    return HttpResponseRedirect(f"{request.path}?{left.urlencode()}")
+    return BulkOnLetters(admin, request, name).start(
+        {"queue": queue, SELECTION: selection.as_json(), "after": 0, "reason": reason},
+        f"{queue}: {described(selection)}",
+        reason=reason,
+        back=f"{request.path}?{left.urlencode()}",
+        write_admin_log=partial(audit_selection, request, which, title, reason),
+    )
 
 
 def _by_ids(chosen: list[str]) -> Selection:

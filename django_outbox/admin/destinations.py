@@ -21,7 +21,8 @@ from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.models import Destination, DestinationKind
+from django_outbox.models import AuditOutcome, Destination, DestinationKind
+from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.dead_deliveries import queue_of
 from django_outbox.operations.stored_consumers import (
     RemovalRefused,
@@ -136,17 +137,23 @@ def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpR
 
 def _remove(request: HttpRequest, stored: Stored, given: dict[str, Any]) -> None:
     name, patterns = queue_of(stored.destination), stored.undeclared_patterns
+    by, reason = Actor.of_request(request), given["reason"]
     if stored.is_in_use and patterns:
         which = f"{name}: {', '.join(patterns)}"
-        audit_selection(request, which, _("Patterns removed"), given["reason"])
-        remove_patterns(stored, patterns)
+        with audited("consumers.remove_patterns", which, by=by, reason=reason) as entry:
+            audit_selection(request, which, _("Patterns removed"), given["reason"])
+            remove_patterns(stored, patterns)
+            entry.count = len(patterns)
         return
     with_deliveries, ends = given.get("with_deliveries", False), monotonic() + _SECONDS
 
     def stop_in_time(deleted: int) -> None:
+        entry.count = deleted
         if monotonic() > ends:
+            entry.outcome = AuditOutcome.PARTIAL
             raise _OutOfTime
 
     check_removal(stored, with_deliveries=with_deliveries)
-    audit_selection(request, name, _("Removed"), given["reason"])
-    remove(stored, with_deliveries=with_deliveries, progress=stop_in_time)
+    with audited("consumers.remove", name, by=by, reason=reason) as entry:
+        audit_selection(request, name, _("Removed"), given["reason"])
+        entry.count = remove(stored, with_deliveries=with_deliveries, progress=stop_in_time)

@@ -333,7 +333,10 @@ def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResp
 
 def progress_page(admin: OutboxMessageAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
     """Show, continue or cancel a bulk action on messages or dead letters."""
-    offered = [actions.BulkOnMessages(admin, request, each) for each in ACTIONS.values()]
+    offered = [
+        *(actions.BulkOnMessages(admin, request, each) for each in ACTIONS.values()),
+        *(dead_letters.BulkOnLetters(admin, request, name) for name in dead_letters.ACTIONS),
+    ]
     return bulk.progress_page(request, key, offered)
 
 

@@ -69,7 +69,7 @@ class Visit:
     moved: int = 0
     """The number of dead letters that were moved from the broker to the table."""
     last: int = 0
-    """For the table of moved dead letters, the value of ``Selection.after`` that continues the action."""
+    """For dead letters in the database, the value of ``Selection.after`` that continues the action."""
 
 
 class DeadLetterStore(Protocol):

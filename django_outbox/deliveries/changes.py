@@ -94,7 +94,7 @@ def delete(deliveries: QuerySet[Delivery]) -> int:
         deleted, has_rest = _delete_unless_awaited(chunk)
         if has_rest:
             discard(chunk.filter(_BLOCKING))
-            _unblock(chunk)
+            unblock(chunk)
             deleted += _delete_unless_awaited(chunk)[0]
         count += deleted
     return count
@@ -123,13 +123,14 @@ def _update(deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) 
         count += store.database.retrying(update)
         # In the caller's transaction this would lock the destination until the commit, so a worker does it.
         if not store.database.is_in_transaction:
-            _unblock(chunk)
+            unblock(chunk)
     if count:
         store.wake()
     return count
 
 
-def _unblock(chunk: QuerySet[Delivery]) -> None:
+def unblock(chunk: QuerySet[Delivery]) -> None:
+    """Let the deliveries proceed that a committed change of these deliveries has unblocked."""
     store = store_for(chunk.db)
     for destination_id in sorted(
         set(chunk.filter(may_unblock=True).values_list("destination_id", flat=True))

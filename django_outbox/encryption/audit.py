@@ -29,10 +29,16 @@ class Report:
 
 
 @contextmanager
-def audited(action: str, selection: str, request: HttpRequest | None = None) -> Iterator[Report]:
-    """Announce the action that runs in this block. Without a request, it belongs to a command."""
+def audited(
+    action: str, selection: str, request: HttpRequest | None = None, *, dry_run: bool = False
+) -> Iterator[Report]:
+    """Announce the action that runs in this block. Without a request, it belongs to a command.
+
+    A dry run is not announced.
+    """
     report = Report(action, selection)
     with ExitStack() as stack:
-        for _receiver, manager in action_starting.send(Report, report=report, request=request):
+        answers = [] if dry_run else action_starting.send(Report, report=report, request=request)
+        for _receiver, manager in answers:
             stack.enter_context(manager)
         yield report

@@ -15,6 +15,7 @@ from django.template.response import TemplateResponse
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.encryption.audit import audited
 from django_outbox.encryption.erasure import Erasure, erase
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.locations import all_rows
@@ -88,7 +89,13 @@ class EraseMixin:
             subjects = {
                 pk: Subject(kind, each) for pk, each in ids.items() if each not in (None, "")
             }
-            with transaction.atomic(using=keys_alias()):
+            recorded = audited(
+                "persons.erase",
+                f"selected persons of the kind {kind}",
+                request,
+                dry_run=not is_confirmed,
+            )
+            with recorded as action, transaction.atomic(using=keys_alias()):
                 # In a fixed order, so that two actions with common persons cannot deadlock.
                 persons = sorted(set(subjects.values()), key=str)
                 reports = [erase(each, dry_run=not is_confirmed) for each in persons]
@@ -97,6 +104,7 @@ class EraseMixin:
                     rows = all_rows(self.model, keys_alias()).filter(pk__in=list(subjects))
                     for row in rows:
                         self.log_change(request, row, f"Erased {subjects[row.pk]}.")
+                action.count = len(reports)
         except EncryptionError as error:
             self.message_user(request, str(error), messages.ERROR)
             return None

@@ -26,6 +26,7 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.logs import messages_in_words
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import Status
+from django_outbox.operations.audit import audited, described
 from django_outbox.operations.changes import Action, Changed, Progress
 from django_outbox.operations.dead_deliveries import DeadDeliveries
 from django_outbox.operations.search import Search
@@ -274,6 +275,7 @@ class ActionCommand(OutboxCommand):
 
     action: ClassVar[Action]
     done: ClassVar[str]
+    reason_help: ClassVar[str] = "A note for the audit log. Do not include personal data."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add_filters(parser, self.action.statuses)
@@ -282,6 +284,7 @@ class ActionCommand(OutboxCommand):
             action="store_true",
             help="Show how many messages match, without changing them.",
         )
+        parser.add_argument("--reason", default="", help=self.reason_help)
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
@@ -300,7 +303,7 @@ class ActionCommand(OutboxCommand):
             if options["dry_run"]:
                 self._preview(selection, search, options)
                 return
-            done = self.apply(search, progress, options)
+            done = self._apply_audited(selection, search, progress, options)
         if not done.changed and not done.in_flight:
             self._say_nothing_matches(selection, options)
             return
@@ -313,6 +316,24 @@ class ActionCommand(OutboxCommand):
                 " this command again in a moment.",
                 returncode=LEFT_ALONE,
             )
+
+    def _apply_audited(
+        self, selection: Selection, search: Search, progress: Progress, options: dict[str, Any]
+    ) -> Changed:
+        which, reason = self.describe(selection, options), options.get("reason", "")
+        with audited(f"messages.{self.action.name}", which, reason=reason) as entry:
+
+            def count(seen: int) -> None:
+                entry.count = seen  # This is what remains if the command is interrupted.
+                progress(seen)
+
+            done = self.apply(search, count, options)
+            entry.count, entry.skipped = done.changed, done.in_flight
+        return done
+
+    def describe(self, selection: Selection, options: dict[str, Any]) -> str:
+        """Return what the audit log says about the selection."""
+        return described(selection)
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
         """Return the query condition for the messages that the command changes or a dry run counts."""
@@ -394,6 +415,10 @@ class ProgressLine:
     def __call__(self, seen: int) -> None:
         """Report the number of messages processed so far."""
         self._write(messages_in_words(seen))
+
+    def rows(self, number: int) -> None:
+        """Report the number of rows deleted so far."""
+        self._write(f"Deleted {number:,} rows")
 
     def looked_through(self, rows: int) -> None:
         """Report the number of rows searched so far."""

@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from django.db import Error as DatabaseError
 from django.db import connections, transaction
 from django.db.models import QuerySet
 from django.utils import translation
@@ -22,11 +21,12 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.audit import Report, action_starting
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.locations import has_table, is_configured
+from django_outbox.encryption.tenancy import configured
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.operations.prune import register_expired
 from django_outbox.operations.selection import Selection
-from django_outbox.tenants import sharing_tenant
+from django_outbox.tenants import current_tenant, sharing_tenant
 from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
@@ -54,6 +54,12 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "calls.resolve": _("Resolve external calls"),
     "consumers.remove": _("Remove a stored consumer"),
     "consumers.remove_patterns": _("Remove patterns of a stored consumer"),
+    "persons.erase": _("Erase persons"),
+    "persons.export": _("Export a person's data"),
+    "keys.export": _("Export a topic's key"),
+    "keys.destroy": _("Destroy a key"),
+    "keys.reencrypt": _("Re-encrypt stored values"),
+    "consumers.store": _("Store the consumers"),
     "pause": _("Pause"),
     "resume": _("Resume"),
 }
@@ -147,8 +153,8 @@ def audited(
     :param reason: The operator's reason.
     """
     entry = new_entry(action, selection, by or Actor.of_command(), reason)
-    alias = outbox_alias()
-    is_written = _save(entry, alias, must=entry.origin == AuditOrigin.ADMIN)
+    writer = _Writer(entry)
+    writer.write(must=entry.origin == AuditOrigin.ADMIN)
     try:
         yield entry
     except KeyboardInterrupt:
@@ -163,14 +169,42 @@ def audited(
         if entry.outcome == AuditOutcome.UNFINISHED:
             entry.outcome = AuditOutcome.PARTIAL if entry.skipped else AuditOutcome.DONE
     finally:
-        if is_written:
-            _save(entry, alias)
+        if writer.rows:
+            writer.write()
 
 
-def _save(entry: AuditEntry, alias: str, *, must: bool = False) -> bool:
-    """Save the entry and return True. If that fails, raise the error if ``must`` is set, or else log it."""
-    connection = connections[alias]
-    try:
+class _Writer:
+    """Inserts an entry, and later updates the same row, whichever tenant is active by then."""
+
+    def __init__(self, entry: AuditEntry) -> None:
+        self.entry = entry
+        self.rows: dict[str | None, tuple[str, int]] = {}
+        """The database alias and the id of the entry's row, by tenant."""
+
+    def write(self, *, must: bool = False) -> None:
+        """Save the entry. If that fails, raise the error if ``must`` is set, or else log it."""
+        try:
+            hook = configured()
+            for tenant in list(self.rows) or _tenants_with_log():
+                is_active = tenant == current_tenant()
+                with nullcontext() if hook is None or is_active else hook.activate(tenant):
+                    self._write_for(tenant)
+        except Exception as error:
+            if must:
+                raise
+            logger.warning(
+                "The action %s by %s could not be written to the audit log (%s). Check that the"
+                " outbox's database is reachable and migrated.",
+                self.entry.action,
+                self.entry.actor,
+                type(error).__name__,
+                extra={"event": "audit_failed", "action": self.entry.action},
+            )
+
+    def _write_for(self, tenant: str | None) -> None:
+        entry = self.entry
+        alias, entry.pk = self.rows.get(tenant) or (outbox_alias(), None)
+        connection = connections[alias]
         # The savepoint keeps the caller's transaction usable if the table is missing.
         with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
             entry.updated_at = as_parameter(read_clock(alias), connection)
@@ -178,20 +212,17 @@ def _save(entry: AuditEntry, alias: str, *, must: bool = False) -> bool:
                 entry.started_at = entry.updated_at
             entry.details = storable(entry.details)
             entry.save(using=alias)
-    except DatabaseError as error:
-        if must:
-            raise
-        logger.warning(
-            "The action %s by %s could not be written to the audit log (%s). Check that the"
-            " database %r is reachable and migrated.",
-            entry.action,
-            entry.actor,
-            type(error).__name__,
-            alias,
-            extra={"event": "audit_failed", "action": entry.action, "database": alias},
-        )
-        return False
-    return True
+        self.rows[tenant] = (alias, entry.pk)
+
+
+def _tenants_with_log() -> list[str | None]:
+    """Return the active tenant, or all tenants if none is active and only tenants have an audit log."""
+    hook, alias = configured(), outbox_alias()
+    if hook is None or hook.current() is not None:
+        return [current_tenant()]
+    if is_configured(alias) and has_table(AuditEntry, alias):
+        return [None]
+    return [str(name) for name in hook.names()]
 
 
 def install() -> None:

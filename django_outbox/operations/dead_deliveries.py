@@ -108,9 +108,9 @@ class DeadDeliveries:
         """Requeue or discard the matching dead deliveries, oldest first, with one commit for each chunk."""
         matching = self.matching(queue, selection)
         ordered = matching.order_by("id").values_list("id", flat=True)
-        visit, last, began = Visit(total=0), 0, monotonic()
+        visit, last, began = Visit(total=0), selection.after, monotonic()
         while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
-            if last and seconds is not None and monotonic() - began > seconds:
+            if visit.seen and seconds is not None and monotonic() - began > seconds:
                 visit.total += matching.filter(id__gt=last).count()
                 break
             chunk = Delivery.objects.using(self.alias).dead().filter(id__in=ids)
@@ -119,6 +119,7 @@ class DeadDeliveries:
             elif decision is Decision.DISCARD:
                 visit.discarded += changes.discard(chunk, discard_line(reason))
             last, visit.total, visit.seen = ids[-1], visit.total + len(ids), visit.seen + len(ids)
+            visit.last = last
             progress(visit.seen)
         log_change(queue, visit, reason)
         return visit

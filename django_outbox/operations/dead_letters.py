@@ -171,7 +171,7 @@ class BrokerQueues:
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
     ) -> Visit:
-        """Requeue or discard the matching dead letters. Each one is logged before it is changed."""
+        """Requeue or discard the matching dead letters. Only those selected by id are logged one by one."""
         seen = 0
 
         def decide(letter: DeadLetter) -> Decision:
@@ -180,6 +180,8 @@ class BrokerQueues:
             progress(seen)
             if not selection.selects(letter):
                 return Decision.KEEP
+            if not selection.message_ids:
+                return decision
             logger.info(
                 "%s in %r: %s%s",
                 letter.id,
@@ -198,12 +200,12 @@ class BrokerQueues:
             return decision
 
         visit = self._store.visit(self._own(queue), decide, self._reach)
-        log_discarded(queue, visit, reason)
+        log_change(queue, visit, reason)
         return visit
 
 
 def log_change(queue: str, visit: Visit, reason: str) -> None:
-    """Log an action on dead letters in a table, with one record however many there were."""
+    """Log an action on dead letters, with one record however many there were."""
     if visit.requeued:
         logger.info(
             "Requeued from %r: %s.",

@@ -49,6 +49,12 @@ def requeue_for(
     return visits
 
 
+def resolution(took_effect: bool, requeued: int) -> str:
+    """Describe for the audit log how calls were resolved."""
+    effect = "Took effect." if took_effect else "Had no effect."
+    return f"{effect} Dead letters requeued: {requeued:,}." if requeued else effect
+
+
 def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
     """Yield the dead-letter queues that can hold this consumer's messages."""
     readers = {

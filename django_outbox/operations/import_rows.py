@@ -7,7 +7,7 @@ such as the old relay while it sends them, are skipped.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from django.db import router
@@ -34,15 +34,7 @@ def import_rows(
     :raises ImportStopped: If a row cannot be imported. Earlier batches stay committed.
     """
     database = database_for(outbox_alias())
-    alias = database.alias
-    theirs = router.db_for_write(rows.model)
-    if theirs != alias:
-        raise ImportStopped(
-            f"{rows.model._meta.label} is in the database {theirs!r} and the outbox in"
-            f" {alias!r}, so its rows cannot be moved in one transaction. Let your previous"
-            " relay send the remaining rows."
-        )
-    rows = rows.using(alias) if rows.ordered else rows.using(alias).order_by("pk")
+    alias, rows = database.alias, _in_order(rows, database.alias)
     can_skip = database.connection.features.has_select_for_update_skip_locked
     done = 0
     while True:
@@ -59,6 +51,32 @@ def import_rows(
         progress(done)
 
 
+def check_rows(
+    rows: QuerySet[Any], event_of: Callable[[Any], object], progress: Callable[[int], object]
+) -> int:
+    """Convert each row to an event without enqueuing it, and return the number of rows.
+
+    :raises ImportStopped: If a row cannot be converted. Payloads are not validated against their schemas.
+    """
+    number = 0
+    for _event in _events(_in_order(rows, outbox_alias()).iterator(_BATCH), event_of):
+        number += 1
+        progress(number)
+    return number
+
+
+def _in_order(rows: QuerySet[Any], alias: str) -> QuerySet[Any]:
+    """Return the rows in the order of the import. Raise ``ImportStopped`` if they are in another database."""
+    theirs = router.db_for_write(rows.model)
+    if theirs != alias:
+        raise ImportStopped(
+            f"{rows.model._meta.label} is in the database {theirs!r} and the outbox in"
+            f" {alias!r}, so its rows cannot be moved in one transaction. Let your previous"
+            " relay send the remaining rows."
+        )
+    return rows.using(alias) if rows.ordered else rows.using(alias).order_by("pk")
+
+
 def _enqueue(batch: Sequence[Any], event_of: Callable[[Any], object]) -> None:
     __traceback_hide__ = True
     try:
@@ -70,7 +88,7 @@ def _enqueue(batch: Sequence[Any], event_of: Callable[[Any], object]) -> None:
         raise ImportStopped(f"{row} was converted to an invalid event: {refused}") from refused
 
 
-def _events(batch: Sequence[Any], event_of: Callable[[Any], object]) -> Iterator[Event]:
+def _events(batch: Iterable[Any], event_of: Callable[[Any], object]) -> Iterator[Event]:
     for row in batch:
         try:
             event = event_of(row)

@@ -126,7 +126,13 @@ def register_expired(name: str, expired: Callable[[str], QuerySet[Any] | None]) 
     _registered[name] = expired
 
 
-def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int = CHUNK) -> Pruned:
+def prune(
+    *,
+    max_seconds: float | None = None,
+    dry_run: bool = False,
+    chunk: int = CHUNK,
+    progress: Callable[[int], object] | None = None,
+) -> Pruned:
     """Delete all rows that are older than ``OUTBOX["RETENTION"]`` allows.
 
     Do not call this function inside ``atomic()``, because it commits after each chunk.
@@ -134,6 +140,7 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
     :param max_seconds: Do not start another chunk after this many seconds.
     :param dry_run: Count the rows without deleting them.
     :param chunk: The number of rows to delete per transaction.
+    :param progress: A function that is called after each chunk with the number of rows deleted so far.
     :returns: The numbers of deleted rows.
     :raises ArchiveFailed: If the archive fails to store a batch. Earlier batches are already
         deleted. The failed batch and later ones stay in the table.
@@ -155,7 +162,7 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
                 if dry_run:
                     counts[rows.name] += rows.due.count()
                 else:
-                    is_complete &= _delete(rows, chunk, ends, counts)
+                    is_complete &= _delete(rows, chunk, ends, counts, progress)
             months, dropped = _months(alias), _NONE
             if months is not None:
                 names = _drop_months(months, archive is not None, dry_run=dry_run)
@@ -169,7 +176,7 @@ def prune(*, max_seconds: float | None = None, dry_run: bool = False, chunk: int
                     due = rows.due.exclude(dropped) if is_message else rows.due
                     counts[rows.name] += due.count()
                 else:
-                    is_complete &= _delete(rows, chunk, ends, counts)
+                    is_complete &= _delete(rows, chunk, ends, counts, progress)
 
     try:
         _in_each_database(prune_database)
@@ -363,7 +370,13 @@ def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
     return {f"{column}__lt": DatabaseNow() - age}
 
 
-def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]) -> bool:
+def _delete(
+    rows: _DueRows,
+    chunk: int,
+    ends: float | None,
+    counts: Counter[str],
+    progress: Callable[[int], object] | None,
+) -> bool:
     """Delete the expired rows in chunks. Return False if the time limit was reached first."""
     every_row = rows.due
     while ends is None or monotonic() < ends:
@@ -376,6 +389,8 @@ def _delete(rows: _DueRows, chunk: int, ends: float | None, counts: Counter[str]
             rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": start}))
         gone, may_find_more = _delete_chunk(rows, chunk)
         counts[rows.name] += gone
+        if progress is not None:
+            progress(counts.total())
         if gone == 0 or not may_find_more:
             return True
     return False

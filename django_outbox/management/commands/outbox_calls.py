@@ -15,9 +15,10 @@ from django_outbox.management.arguments import (
     outbox_errors_in_words,
 )
 from django_outbox.management.output import OutboxCommand, lines
-from django_outbox.models import ExternalCall, ExternalCallQuerySet
+from django_outbox.models import AuditEntry, AuditOutcome, ExternalCall, ExternalCallQuerySet
+from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters import shortfall
-from django_outbox.operations.dead_letters_of_calls import requeue_for
+from django_outbox.operations.dead_letters_of_calls import requeue_for, resolution
 from django_outbox.times import shown
 
 #: The maximum number of requests that are listed for each database, oldest first.
@@ -92,31 +93,35 @@ class Command(OutboxCommand):
         if not options["message_ids"] and not options["consumer"]:
             raise CommandError("No requests are selected. Select them with --id or --consumer.")
         chosen = [call for calls in found if options["requeue"] for call in calls.defer("outcome")]
-        number = sum(
-            resolve(
-                calls,
-                took_effect=took_effect,
-                outcome=options["outcome"],
-                reason=options["reason"],
-            )
-            for calls in found
-        )
-        if not number:
+        if not any(calls.exists() for calls in found):
             raise CommandError("No external request with an unknown outcome matches these filters.")
-        if options["requeue"]:
-            self.stdout.write(f"Resolved: {number:,}.")
-            self._requeue(chosen, options["reason"])
-            return
+        names = (options["consumer"], options["name"], *(options["message_ids"] or ()))
+        which, reason = ", ".join(str(name) for name in names if name), options["reason"]
+        with audited("calls.resolve", which, reason=reason) as entry:
+            entry.count = number = sum(
+                resolve(calls, took_effect=took_effect, outcome=options["outcome"], reason=reason)
+                for calls in found
+            )
+            entry.details = resolution(took_effect, 0)
+            if options["requeue"]:
+                self.stdout.write(f"Resolved: {number:,}.")
+                self._requeue(chosen, options, entry)
+                return
         self.stdout.write(
             f"Resolved: {number:,}. Replay the messages so that their consumers can continue, or"
             " requeue their dead letters with outbox_dead_letters."
         )
 
-    def _requeue(self, calls: list[ExternalCall], reason: str) -> None:
+    def _requeue(
+        self, calls: list[ExternalCall], options: dict[str, Any], entry: AuditEntry
+    ) -> None:
         with outbox_errors_in_words():
-            visits = requeue_for(calls, reason, is_bounded=False)
-        self.stdout.write(f"Dead letters requeued: {sum(v.requeued for v in visits.values()):,}.")
+            visits = requeue_for(calls, options["reason"], is_bounded=False)
+        number = sum(visit.requeued for visit in visits.values())
+        entry.details = resolution(options["took_effect"], number)
+        self.stdout.write(f"Dead letters requeued: {number:,}.")
         if problems := [text for each in visits.items() if (text := shortfall(*each))]:
+            entry.outcome = AuditOutcome.PARTIAL
             raise CommandError(lines(problems))
 
     def _list(self, found: list[ExternalCallQuerySet]) -> None:

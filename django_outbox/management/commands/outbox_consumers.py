@@ -22,6 +22,7 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import DestinationKind
+from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_deliveries import queue_of
 from django_outbox.operations.stored_consumers import (
     Stored,
@@ -89,7 +90,8 @@ class Command(OutboxCommand):
         ):
             alias = store_for(given or outbox_alias()).database.alias
             if options["store"]:
-                store_consumers(using=alias)
+                with audited("consumers.store", "all declared consumers"):
+                    store_consumers(using=alias)
             if options["remove"]:
                 self._remove(_named(options["remove"].strip(), alias), options)
             else:
@@ -123,15 +125,25 @@ class Command(OutboxCommand):
         if options["dry_run"]:
             verb = "Would remove"
         if patterns:
-            (check_pattern_removal if options["dry_run"] else remove_patterns)(stored, patterns)
+            check_pattern_removal(stored, patterns)
+            if not options["dry_run"]:
+                with audited(
+                    "consumers.remove_patterns", f"{name}: {', '.join(patterns)}"
+                ) as entry:
+                    remove_patterns(stored, patterns)
+                    entry.count = len(patterns)
             self.stdout.write(f"{verb} {' '.join(patterns)} from {name}.")
             return
+        check_removal(stored, with_deliveries=with_deliveries)
         if options["dry_run"]:
-            check_removal(stored, with_deliveries=with_deliveries)
             number = stored.deliveries.count()
         else:
-            with ProgressLine(self.stderr, options["verbosity"]) as progress:
+            with (
+                audited("consumers.remove", name) as entry,
+                ProgressLine(self.stderr, options["verbosity"]) as progress,
+            ):
                 number = remove(stored, with_deliveries=with_deliveries, progress=progress)
+                entry.count = number
         self.stdout.write(f"{verb} {name} and its deliveries ({number:,}).")
 
 

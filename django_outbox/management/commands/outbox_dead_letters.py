@@ -6,6 +6,7 @@ import sys
 from argparse import ArgumentParser
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -24,6 +25,8 @@ from django_outbox.management.arguments import (
     shared_selection,
 )
 from django_outbox.management.output import OutboxCommand, lines
+from django_outbox.models import AuditEntry, AuditOutcome
+from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letter_mover import move_queue, problem_of
 from django_outbox.operations.dead_letter_queues import IN_TABLE, dead_letter_queues, keeps_in_table
 from django_outbox.operations.dead_letter_stores import AllDeadLetters
@@ -100,6 +103,12 @@ class Command(OutboxCommand):
             " do. Requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.",
         )
         parser.add_argument(
+            "--dry-run",
+            action="store_true",
+            help="With --requeue, --discard or --move: show how many dead letters match, without"
+            " changing them.",
+        )
+        parser.add_argument(
             "--reason",
             default="",
             help="A note that is logged with the action. Do not include personal data.",
@@ -111,7 +120,7 @@ class Command(OutboxCommand):
         with outbox_errors_in_words(), interruption_in_words():
             names = options["queue"] or ()
             if options["move"]:
-                self._move(names, selection)
+                self._move(names, selection, options)
                 return
             is_named = any(
                 name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
@@ -123,47 +132,76 @@ class Command(OutboxCommand):
                 raise CommandError(
                     "No queues are configured in the settings. Specify one with --queue."
                 )
-            failed = [
-                problem
-                for queue in queues
-                if (problem := self._visit(stores.store_of(queue), queue, selection, options))
-            ]
+            decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
+            with _recorded(decision.name.lower() if decision else "", which, options) as entry:
+                failed = [
+                    problem
+                    for queue in queues
+                    if (
+                        problem := self._visit(
+                            stores.store_of(queue), queue, selection, options, entry
+                        )
+                    )
+                ]
+                _note_problems(entry, failed)
         if not self._has_written and not failed:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
         if failed:
             raise CommandError(lines(failed))
 
-    def _move(self, names: Sequence[str], selection: Selection) -> None:
+    def _move(self, names: Sequence[str], selection: Selection, options: dict[str, Any]) -> None:
         if not keeps_in_table():
             raise CommandError("--move requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.")
         if selection != Selection():
             raise CommandError("--move moves whole queues. Remove the filters except --queue.")
-        queues, failed = dead_letter_queues(), []
-        for name in dead_letters().queues(names):
-            if name not in queues:
+        chosen = dead_letters().queues(names)
+        for name in chosen:
+            if name not in dead_letter_queues():
                 raise CommandError(f"The queue {name!r} is not in the settings. Add it there.")
-            visit = move_queue(queues[name])
-            moved = visit.moved
-            while visit.moved and visit.seen < visit.total and not visit.interruption:
-                visit = move_queue(queues[name])
-                moved += visit.moved
-            self._write(f"Moved {messages_in_words(moved)} from {name} to the table.")
-            if problem := problem_of(visit):
-                failed.append(f"Could not move every dead letter from {name!r}: {problem}")
-            elif visit.total and not visit.seen:
-                failed.append(f"Another process is listing or moving {name!r}. Try again later.")
+        if options["dry_run"]:
+            for name, number in dead_letters().count(chosen).items():
+                many = "an unknown number" if number is None else messages_in_words(number)
+                self._write(f"Would move {many} from {name} to the table.")
+            return
+        with _recorded("move", ", ".join(chosen), options) as entry:
+            failed = [
+                problem for name in chosen if (problem := self._move_queue(name, options, entry))
+            ]
+            _note_problems(entry, failed)
         if failed:
             raise CommandError(lines(failed))
 
+    def _move_queue(self, name: str, options: dict[str, Any], entry: AuditEntry) -> str:
+        """Move one queue's dead letters to the table. Return a problem's description, or ""."""
+        queue, moved = dead_letter_queues()[name], 0
+        with ProgressLine(self.stderr, options["verbosity"]) as progress:
+            while True:
+                visit = move_queue(queue)
+                moved, entry.count = moved + visit.moved, entry.count + visit.moved
+                progress(moved)
+                if not visit.moved or visit.seen >= visit.total or visit.interruption:
+                    break
+        self._write(f"Moved {messages_in_words(moved)} from {name} to the table.")
+        if problem := problem_of(visit):
+            return f"Could not move every dead letter from {name!r}: {problem}"
+        if visit.total and not visit.seen:
+            return f"Another process is listing or moving {name!r}. Try again later."
+        return ""
+
     def _visit(
-        self, store: SearchableStore, queue: str, selection: Selection, options: dict[str, Any]
+        self,
+        store: SearchableStore,
+        queue: str,
+        selection: Selection,
+        options: dict[str, Any],
+        entry: AuditEntry,
     ) -> str:
         """List, show or change the dead letters of one queue. Return a problem's description, or
         "".
         """
         decision, verbosity = options["decision"], options["verbosity"]
         try:
-            if decision is not None:
+            if decision is not None and not options["dry_run"]:
                 with ProgressLine(self.stderr, verbosity) as progress:
                     visit = store.change(
                         queue,
@@ -173,10 +211,12 @@ class Command(OutboxCommand):
                         progress=progress,
                     )
                 done = visit.requeued + visit.discarded
+                entry.count += done
+                entry.skipped += visit.refused.total()
                 if done:
                     self._write(f"{_DONE[decision]} {messages_in_words(done)} from {queue}.")
                 return shortfall(queue, visit)
-            is_shown = bool(selection.message_ids)
+            is_shown = bool(selection.message_ids) and decision is None
             found = store.find(queue, selection, with_bodies=is_shown)
         except DeadLettersUnavailable as error:
             return str(error)
@@ -184,12 +224,28 @@ class Command(OutboxCommand):
             for letter in found.letters:
                 self._write(lines(_page(queue, letter)))
         elif found.letters:
+            if decision is not None:
+                number = "at least " * found.is_cut + messages_in_words(found.matching)
+                self._write(f"Would {decision.name.lower()} {number} from {queue}.")
             self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED)))
         return shortfall(queue, found.visit)
 
     def _write(self, text: str) -> None:
         self._has_written = True
         self.stdout.write(text)
+
+
+def _recorded(verb: str, which: str, options: dict[str, Any]) -> AbstractContextManager[AuditEntry]:
+    """Return a context manager that records the action. Listings and dry runs are not recorded."""
+    if not verb or options["dry_run"]:
+        return nullcontext(AuditEntry())
+    return audited(f"dead_letters.{verb}", which, reason=options["reason"])
+
+
+def _note_problems(entry: AuditEntry, problems: Sequence[str]) -> None:
+    if problems:
+        entry.outcome = AuditOutcome.PARTIAL if entry.count else AuditOutcome.FAILED
+        entry.details = " ".join(problems)
 
 
 def _selection(options: dict[str, Any]) -> Selection:
@@ -210,7 +266,9 @@ def _selection(options: dict[str, Any]) -> Selection:
             "No dead letters are selected. Give a filter (--id, --topic, --error, --since,"
             " --until), or --all. To list them first, omit --requeue and --discard."
         )
-    if options["decision"] is Decision.DISCARD and not options["reason"].strip():
+    if options["decision"] is Decision.DISCARD and not (
+        options["reason"].strip() or options["dry_run"]
+    ):
         raise CommandError(
             "--discard deletes messages permanently and requires --reason, which is logged."
         )

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser
-
 from django_outbox.management.arguments import ActionCommand
 from django_outbox.operations.changes import DISCARD
 
@@ -16,11 +14,4 @@ class Command(ActionCommand):
         " messages are not published and no longer block later messages."
     )
     action, done = DISCARD, "Discarded"
-
-    def add_arguments(self, parser: ArgumentParser) -> None:
-        super().add_arguments(parser)
-        parser.add_argument(
-            "--reason",
-            default="",
-            help="A note that is stored with the messages. Do not include personal data.",
-        )
+    reason_help = "A note that is stored with the messages and in the audit log. Do not include personal data."

@@ -13,10 +13,12 @@ from django_outbox.management.arguments import (
     LEFT_ALONE,
     ProgressLine,
     database_errors_in_words,
+    interruption_in_words,
     outbox_errors_in_words,
 )
 from django_outbox.management.output import OutboxCommand
-from django_outbox.operations.import_rows import import_rows
+from django_outbox.operations.audit import audited
+from django_outbox.operations.import_rows import check_rows, import_rows
 
 
 class Command(OutboxCommand):
@@ -38,15 +40,36 @@ class Command(OutboxCommand):
             metavar="EVENT",
             help="Dotted path of a function that converts a row to an Event.",
         )
+        parser.add_argument(
+            "--dry-run",
+            action="store_true",
+            help="Convert each row to an event and count the rows, without enqueuing or deleting anything.",
+        )
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         rows = _function(options["rows"])()
         event_of = _function(options["event"])
-        with outbox_errors_in_words(), ProgressLine(self.stderr, options["verbosity"]) as progress:
-            done = import_rows(rows, event_of, progress)
-        self.stdout.write(f"Imported {done:,} rows of {rows.model._meta.label}.")
-        if left := rows.using(outbox_alias()).count():
+        label = rows.model._meta.label
+        with (
+            outbox_errors_in_words(),
+            interruption_in_words(),
+            ProgressLine(self.stderr, options["verbosity"]) as progress,
+        ):
+            if options["dry_run"]:
+                number = check_rows(rows, event_of, progress)
+                self.stdout.write(f"Would import {number:,} rows of {label}.")
+                return
+            with audited("messages.import", label) as entry:
+
+                def count(number: int) -> None:
+                    entry.count = number
+                    progress(number)
+
+                import_rows(rows, event_of, count)
+                entry.skipped = left = rows.using(outbox_alias()).count()
+        self.stdout.write(f"Imported {entry.count:,} rows of {label}.")
+        if left:
             raise CommandError(
                 f"{left:,} are locked by another process, possibly the old relay, and were"
                 " skipped. Run this command again in a moment.",

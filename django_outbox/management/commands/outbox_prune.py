@@ -10,8 +10,15 @@ from django.core.management.base import BaseCommand
 from django.db import connections
 
 from django_outbox.databases import serving
-from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
-from django_outbox.operations.prune import prune
+from django_outbox.management.arguments import (
+    ProgressLine,
+    database_errors_in_words,
+    interruption_in_words,
+    outbox_errors_in_words,
+)
+from django_outbox.models import AuditOutcome
+from django_outbox.operations.audit import audited
+from django_outbox.operations.prune import Pruned, prune
 
 
 class Command(BaseCommand):
@@ -36,8 +43,12 @@ class Command(BaseCommand):
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         alias = options["database"]
-        with outbox_errors_in_words(), serving(alias) if alias else nullcontext():
-            pruned = prune(max_seconds=options["max_seconds"], dry_run=options["dry_run"])
+        with (
+            outbox_errors_in_words(),
+            interruption_in_words(),
+            serving(alias) if alias else nullcontext(),
+        ):
+            pruned = prune(dry_run=True) if options["dry_run"] else self._prune(options)
         verb = "Due" if options["dry_run"] else "Deleted"
         self.stdout.write(
             f"{verb}: {pruned.published} published, {pruned.discarded} discarded, {pruned.dead} dead;"
@@ -57,3 +68,25 @@ class Command(BaseCommand):
             self.stderr.write(
                 "The time limit was reached. Run the command again to delete the remaining rows."
             )
+
+    def _prune(self, options: dict[str, Any]) -> Pruned:
+        """Prune, and record the run afterwards. Scheduled runs that find nothing would flood the audit log."""
+        deleted, pruned = 0, None
+
+        def count(number: int) -> None:
+            nonlocal deleted
+            deleted = number
+            progress.rows(number)
+
+        try:
+            with ProgressLine(self.stderr, options["verbosity"]) as progress:
+                pruned = prune(max_seconds=options["max_seconds"], progress=count)
+        finally:
+            if deleted or (pruned and pruned.partitions):
+                with audited("messages.prune", "rows older than their retention period") as entry:
+                    entry.count = deleted
+                    if pruned and pruned.partitions:
+                        entry.details = f"Monthly partitions dropped: {pruned.partitions}."
+                    if not (pruned and pruned.is_complete):
+                        entry.outcome = AuditOutcome.PARTIAL
+        return pruned

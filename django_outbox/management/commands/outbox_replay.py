@@ -67,6 +67,12 @@ class Command(ActionCommand):
                 consumer_named(options["new_consumer"])
         super().handle(*args, **options)
 
+    def describe(self, selection: Selection, options: dict[str, Any]) -> str:
+        which = super().describe(selection, options)
+        if name := options["new_consumer"]:
+            which += f", only to {name}" + ", forced" * options["force"]
+        return which
+
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
         takes = super().takes(selection, options)
         # Task messages are never sent to a consumer, even if a filter selects them.

@@ -5,12 +5,12 @@ While a tenant is active, they show only the endpoints of that tenant.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django import forms
 from django.contrib import admin, messages
@@ -26,12 +26,15 @@ from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
 from django_outbox.admin.base import ReadOnlyAdmin, ThemedActionForm
+from django_outbox.admin.bulk import progress_page
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.tenancy import configured
-from django_outbox.models import Delivery
+from django_outbox.models import AuditEntry, Delivery
+from django_outbox.operations.audit import Actor, audited
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.outgoing import endpoints as api
+from django_outbox.webhooks.outgoing.bulk_replay import BulkReplay
 from django_outbox.webhooks.outgoing.forms import EndpointForm, ReplayForm, RotationForm
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.policy import ErrorClass
@@ -72,11 +75,12 @@ def _test(endpoint: Endpoint, form: Any) -> str:
     }
 
 
-def _replay(endpoint: Endpoint, form: ReplayForm) -> str:
-    count = api.replay_events(endpoint, **form.cleaned_data)
-    return ngettext("%(count)d event is queued.", "%(count)d events are queued.", count) % {
-        "count": count
-    }
+def _audited(
+    request: HttpRequest, name: str, ids: Iterable[int]
+) -> AbstractContextManager[AuditEntry]:
+    """Return a context manager that records an action. It names only ids, because an owner may be a person."""
+    which = ", ".join(f"endpoint {pk}" for pk in sorted(ids))
+    return audited(f"webhooks.{name}", which, by=Actor.of_request(request))
 
 
 def _state_change(change: Callable[[Endpoint], bool]) -> Callable[[Endpoint, Any], str]:
@@ -134,7 +138,7 @@ _OPERATIONS: Final = {
         _(
             "The events that this endpoint missed are sent under their original ids. Leave a time empty for no limit."
         ),
-        _replay,
+        lambda endpoint, form: "",  # BulkReplay does the work.
         (_ACTIVE, _PAUSED),
         form=ReplayForm,
     ),
@@ -252,18 +256,26 @@ class EndpointAdmin(_ModelAdmin):
     def save_model(self, request: HttpRequest, obj: Endpoint, form: Any, change: bool) -> None:
         """Save through the Python API, which leaves alone the columns that senders write."""
         if not change:
-            obj.pk = api.create_endpoint(**form.values_to_save()).pk
+            with _audited(request, "create", ()) as entry:
+                obj.pk = api.create_endpoint(**form.values_to_save()).pk
+                entry.selection, entry.count = f"endpoint {obj.pk}", 1
         elif values := form.values_to_save():
-            api.update_endpoint(obj, **values)
+            with _audited(request, "change", [obj.pk]) as entry:
+                api.update_endpoint(obj, **values)
+                entry.details, entry.count = ", ".join(sorted(values)), 1
 
     def delete_model(self, request: HttpRequest, obj: Endpoint) -> None:
         """Delete the endpoint with its deliveries and attempts."""
-        api.delete_endpoint(obj)
+        with _audited(request, "delete", [obj.pk]) as entry:
+            api.delete_endpoint(obj)
+            entry.count = 1
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
         """Delete the endpoints with their deliveries and attempts."""
-        for endpoint in queryset:
-            api.delete_endpoint(endpoint)
+        with _audited(request, "delete", [each.pk for each in queryset]) as entry:
+            for endpoint in queryset:
+                api.delete_endpoint(endpoint)
+                entry.count += 1
 
     @admin.display(description=_("host"))
     def host(self, endpoint: Endpoint) -> str:
@@ -302,12 +314,15 @@ class EndpointAdmin(_ModelAdmin):
         self._apply_to_all(request, queryset, "test")
 
     def _apply_to_all(self, request: HttpRequest, queryset: QuerySet[Endpoint], name: str) -> None:
-        operation, count = _OPERATIONS[name], 0
-        for endpoint in queryset.filter(state__in=operation.states):
-            with suppress(ValidationError):  # Its state has just changed.
-                operation.apply(endpoint, None)
-                self.log_change(request, endpoint, str(operation.label))
-                count += 1
+        operation = _OPERATIONS[name]
+        chosen = list(queryset.filter(state__in=operation.states))
+        with _audited(request, name, [each.pk for each in chosen]) as entry:
+            for endpoint in chosen:
+                with suppress(ValidationError):  # Its state has just changed.
+                    operation.apply(endpoint, None)
+                    self.log_change(request, endpoint, str(operation.label))
+                    entry.count += 1
+        count = entry.count
         text = ngettext(
             "%(action)s: %(count)d endpoint.", "%(action)s: %(count)d endpoints.", count
         )
@@ -315,15 +330,25 @@ class EndpointAdmin(_ModelAdmin):
         self.message_user(request, text % {"action": operation.label, "count": count}, level)
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the page that confirms an operation."""
+        """Add the pages that confirm an operation and show the progress of a replay."""
 
         def view(request: HttpRequest, pk: int, name: str) -> HttpResponse:
             return self._operate(request, pk, name)
 
+        def progress(request: HttpRequest, key: UUID) -> HttpResponse:
+            if not self.has_view_permission(request):
+                raise PermissionDenied
+            return progress_page(request, key, [BulkReplay(self, request)])
+
         # A replay commits in chunks.
+        steps = self.admin_site.admin_view(outside_transactions(progress))
         guarded = self.admin_site.admin_view(outside_transactions(view))
         own = path("<int:pk>/operate/<slug:name>/", guarded, name=f"{_APP}_endpoint_operate")
-        return [own, *super().get_urls()]
+        return [
+            own,
+            path("progress/<uuid:key>/", steps, name=f"{_APP}_endpoint_progress"),
+            *super().get_urls(),
+        ]
 
     @sensitive_variables()
     def _operate(self, request: HttpRequest, pk: int, name: str) -> HttpResponse:
@@ -338,7 +363,11 @@ class EndpointAdmin(_ModelAdmin):
         form, secret = operation.form(request.POST if request.method == "POST" else None), ""
         if form.is_valid():
             try:
-                answer = operation.apply(endpoint, form)
+                if name == "replay":
+                    return BulkReplay(self, request).begin(endpoint, form.cleaned_data)
+                with _audited(request, name, [pk]) as entry:
+                    answer = operation.apply(endpoint, form)
+                    entry.count = 1
             except ValidationError as error:
                 form.add_error(None, error)
             else:
@@ -356,6 +385,7 @@ class EndpointAdmin(_ModelAdmin):
             "explanation": operation.explanation,
             "form": form,
             "secret": secret,
+            "key": uuid4(),
             "back": self._address("change", pk),
         }
         return TemplateResponse(request, f"admin/{_APP}/endpoint/operate.html", context)
@@ -437,7 +467,7 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
     @admin.display(description=_("duration"))
     def milliseconds(self, attempt: Attempt) -> str:
         """Return the duration in milliseconds."""
-        return f"{attempt.duration * 1000:,.0f} ms"
+        return gettext("%(number)s ms") % {"number": f"{attempt.duration * 1000:,.0f}"}
 
     @admin.action(
         description=_("Resend the events of the selected attempts"), permissions=["operate"]
@@ -451,12 +481,14 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
             self.message_user(request, text, messages.ERROR)
             return
         endpoints, count = _visible_endpoints().in_bulk({pk for pk, _id in pairs}), 0
-        for pk, message_id in sorted(pairs):
-            with suppress(ValidationError):  # The endpoint is disabled.
-                if pk in endpoints and api.resend_event(endpoints[pk], message_id):
-                    resent: Any = endpoints[pk]  # The entry belongs in the endpoint's history.
-                    self.log_change(request, resent, f"{gettext('Resend')} {message_id}")
-                    count += 1
+        with _audited(request, "resend", endpoints) as entry:
+            for pk, message_id in sorted(pairs):
+                with suppress(ValidationError):  # The endpoint is disabled.
+                    if pk in endpoints and api.resend_event(endpoints[pk], message_id):
+                        resent: Any = endpoints[pk]  # The entry belongs in the endpoint's history.
+                        self.log_change(request, resent, f"{gettext('Resend')} {message_id}")
+                        count += 1
+            entry.count, entry.skipped = count, len(pairs) - count
         if count:
             text = ngettext("%(count)d event is queued.", "%(count)d events are queued.", count)
             self.message_user(request, text % {"count": count}, messages.SUCCESS)

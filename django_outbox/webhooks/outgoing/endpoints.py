@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime, timedelta
 from typing import Any, Final, TypedDict, Unpack
 from uuid import UUID, uuid4
@@ -222,6 +222,19 @@ def replay_events(
     :param include_delivered: Also send the delivered events again, if they are still stored.
     :raises ValidationError: If the endpoint is disabled, or the period ends before it starts.
     """
+    deliveries = replayable(endpoint, since=since, until=until, include_delivered=include_delivered)
+    with replaying_to(endpoint):
+        return changes.reset(deliveries)
+
+
+def replayable(
+    endpoint: Endpoint,
+    *,
+    since: datetime | None = None,
+    until: datetime | None = None,
+    include_delivered: bool = False,
+) -> QuerySet[Delivery]:
+    """Return the deliveries that ``replay_events`` would send with the same arguments."""
     connection = database_for(outbox_alias()).connection
     statuses = [DeliveryStatus.DEAD, *[DeliveryStatus.DONE] * include_delivered]
     deliveries = _deliveries(endpoint).filter(status__in=statuses)
@@ -233,11 +246,15 @@ def replay_events(
         deliveries = deliveries.filter(created_at__gte=start, finished_at__gte=start)
     if end:
         deliveries = deliveries.filter(created_at__lt=end)
-    with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED):
-        return changes.reset(deliveries)
+    return deliveries
 
 
-def _deliveries(endpoint: Endpoint) -> Any:
+def replaying_to(endpoint: Endpoint) -> AbstractContextManager[None]:
+    """Return a context manager that refuses a disabled endpoint, and wakes the senders after its block."""
+    return _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED)
+
+
+def _deliveries(endpoint: Endpoint) -> QuerySet[Delivery]:
     """Return the endpoint's deliveries whose message is still in the outbox."""
     is_stored = Exists(OutboxMessage.objects.filter(message_id=OuterRef("message_id")))
     return Delivery.objects.using(outbox_alias()).filter(is_stored, destination_id=endpoint.pk)

@@ -5,12 +5,14 @@ from __future__ import annotations
 from django.apps import AppConfig
 from django.db.models import Exists, OuterRef, QuerySet
 from django.db.models.signals import post_migrate
+from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import settings_problems
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.runners import Runner, register_runner
 from django_outbox.encryption.locations import has_table
 from django_outbox.models import Delivery, OutboxMessage, Status
+from django_outbox.operations.audit import name_actions
 from django_outbox.operations.extensions import add_extension
 from django_outbox.operations.prune import register_expired
 from django_outbox.webhooks.conf import webhook_settings
@@ -18,6 +20,20 @@ from django_outbox.webhooks.outgoing import checks, health_events
 from django_outbox.webhooks.outgoing.models import KIND, Attempt
 from django_outbox.webhooks.outgoing.publisher import store_declarations, webhook_publishers
 from django_outbox.webhooks.outgoing.status import WebhookStatus
+
+_ACTIONS = {
+    "webhooks.create": _("Add a webhook endpoint"),
+    "webhooks.change": _("Change a webhook endpoint"),
+    "webhooks.delete": _("Delete webhook endpoints"),
+    "webhooks.pause": _("Pause webhook endpoints"),
+    "webhooks.resume": _("Resume webhook endpoints"),
+    "webhooks.disable": _("Disable a webhook endpoint"),
+    "webhooks.test": _("Send test webhooks"),
+    "webhooks.resend": _("Resend webhooks"),
+    "webhooks.replay": _("Replay webhooks"),
+    "webhooks.secret": _("Reveal a webhook secret"),
+    "webhooks.rotate": _("Rotate a webhook secret"),
+}
 
 
 def install(config: AppConfig) -> None:
@@ -27,6 +43,7 @@ def install(config: AppConfig) -> None:
     register_runner("webhooks", _sender)
     register_expired("webhook_attempts", _expired_attempts)
     register_expired("missed_webhooks", _expired_deliveries)
+    name_actions(_ACTIONS)
     add_extension(WebhookStatus())
     if not settings_problems() and webhook_publishers():
         health_events.register_event_types()

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.utils import timezone
 
 from django_outbox.models import AuditEntry
-from django_outbox.operations.audit import audited
+from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.prune import prune
 from django_outbox.operations.selection import Selection
-from tests.integration.admin.conftest import hours
+from tests.integration.admin.conftest import hours, make
+from tests.support.tenants import HOOK, tenant
 
 LOG = "/admin/django_outbox/auditentry/"
 
@@ -45,3 +49,57 @@ def test_old_entries_are_pruned(database):
 
     assert prune().others["audit_entries"] == 1
     assert AuditEntry.objects.count() == 1
+
+
+@pytest.mark.parametrize(
+    ("command", "status", "action"),
+    [
+        (["outbox_requeue", "--all"], "dead", "messages.requeue"),
+        (["outbox_discard", "--all"], "dead", "messages.discard"),
+        (["outbox_replay", "--all"], "published", "messages.replay"),
+        (["outbox_prune"], "discarded", "messages.prune"),
+    ],
+)
+def test_a_command_leaves_one_entry_and_a_dry_run_none(database, command, status, action):
+    for _ in range(3):
+        make(status, available_at=timezone.now() - hours(1000))
+    call_command(*command, "--dry-run")
+    call_command(*command)
+    call_command("outbox_prune")  # It finds nothing.
+
+    found = AuditEntry.objects.values_list("action", "origin", "count", "outcome").get()
+    assert found == (action, "command", 3, "done")
+
+
+def test_the_commands_of_the_encryption_app_are_recorded(database, capsys):
+    call_command("outbox_reencrypt", "django_outbox", "--dry-run")
+    call_command("outbox_reencrypt", "django_outbox")
+    call_command("outbox_keys", "export", "--topic", "a.b")
+
+    actions = AuditEntry.objects.order_by("id").values_list("action", flat=True)
+    assert list(actions) == ["keys.reencrypt", "keys.export"]
+
+
+def test_a_command_runs_even_if_the_table_is_missing(database, caplog):
+    dead = make()
+
+    def without_the_table(execute, sql, *arguments):
+        return execute(sql.replace(AuditEntry._meta.db_table, "no_such_table"), *arguments)
+
+    with transaction.atomic(), connection.execute_wrapper(without_the_table):
+        call_command("outbox_requeue", "--all")
+        dead.refresh_from_db()
+
+    assert dead.status == "pending"
+    assert [getattr(each, "event", "") for each in caplog.records].count("audit_failed") == 1
+
+
+def test_tenants_that_share_the_table_see_only_their_own_entries(database, settings):
+    settings.OUTBOX_TENANTS = HOOK
+    for name in ("acme", "beta"):
+        with tenant(name), audited("pause", name):
+            pass
+
+    with tenant("acme"):
+        assert [each.selection for each in entries()] == ["acme"]
+    assert entries().count() == 2

@@ -2,16 +2,17 @@
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.core.management import call_command
 from django.urls import reverse
 
-from django_outbox.admin import dead_letters
+from django_outbox.admin import bulk
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption import rotation
-from django_outbox.models import Destination
+from django_outbox.models import AuditEntry, Destination
 from django_outbox.operations import dead_deliveries
 from django_outbox.operations.reencryption import PayloadSource
 from django_outbox.relay.loop import Relay
-from tests.integration.admin.conftest import NAME
+from tests.integration.admin.conftest import NAME, to_the_end
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
 
 PAGE = "admin:django_outbox_outboxmessage_dead_letters"
@@ -44,15 +45,29 @@ def test_all_matching_dead_deliveries_are_requeued_but_no_later_ones(browse, mon
     assert LogEntry.objects.count() == 1
 
 
-def test_a_request_stops_in_time_and_says_how_many_remain(browse, monkeypatch):
+def test_dead_deliveries_are_discarded_in_steps_with_one_audit_entry(browse, monkeypatch):
     monkeypatch.setattr(dead_deliveries, "CHUNK", 1)
-    monkeypatch.setattr(dead_letters, "_SECONDS", 0)
+    monkeypatch.setattr(bulk, "SECONDS", 0)
+    monkeypatch.setattr(bulk, "SECONDS_BY_HAND", 0)
     publish(1, 2, 3)
     end(to("ledger"), "dead", days_ago=1)
     form = {"everything": "on", "shown_at": "2999-01-01", "reason": "old", "action": "discard"}
-    page = browse("view", "discard").post(reverse(PAGE), form, follow=True)
-    assert [each.level_tag for each in page.context["messages"]] == ["success", "warning"]
-    assert to("ledger").dead().count() == 2
+    client = browse("view", "discard")
+    page = client.post(reverse(PAGE), form, follow=True)
+    assert (to("ledger").dead().count(), page.context["progress"]["percent"]) == (2, 33)
+    to_the_end(client, page)
+    entry = AuditEntry.objects.get()
+    assert (to("ledger").dead().count(), entry.count, entry.outcome) == (0, 3, "done")
+
+
+def test_the_command_has_a_dry_run_and_leaves_one_audit_entry(capsys):
+    publish(1, 2, 3)
+    end(to("ledger"), "dead")
+    call_command("outbox_dead_letters", "--requeue", "--all", "--dry-run")
+    assert "3" in capsys.readouterr().out
+    assert (to("ledger").dead().count(), AuditEntry.objects.count()) == (3, 0)
+    call_command("outbox_dead_letters", "--requeue", "--all")
+    assert AuditEntry.objects.values_list("action", "count").get() == ("dead_letters.requeue", 3)
 
 
 def test_personal_data_of_a_dead_delivery_is_masked_until_it_is_revealed(browse, person):

@@ -216,7 +216,7 @@ def test_what_is_discarded_is_logged_with_the_reason(plant, caplog):
     message = make_message()
     give_up(plant, message)
     with caplog.at_level("INFO", "django_outbox.operations"):
-        run("--discard", "--all", "--reason", "merged into 43")
+        run("--discard", "--id", str(message.id), "--reason", "merged into 43")
     (record,) = (r for r in caplog.records if getattr(r, "event", "") == "dead_letter_action")
     found = (record.action, record.message_id, record.reason)
     assert found == ("discard", str(message.id), "merged into 43")

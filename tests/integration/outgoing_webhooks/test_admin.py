@@ -6,7 +6,7 @@ from django.test import Client
 from django.urls import reverse
 
 from django_outbox import webhooks
-from django_outbox.models import Destination
+from django_outbox.models import AuditEntry, Destination
 from django_outbox.webhooks.models import Attempt, Endpoint
 from tests.support.tenants import HOOK, tenant
 from tests.support.webhooks import place, send
@@ -101,6 +101,27 @@ def test_the_buttons_test_disable_resume_and_replay(endpoint, receiver):
     assert operate(client, made, "replay", **period).context["form"].has_error("until")
     operate(client, made, "replay", since=period["since"])
     assert send() == 1
+    assert list(AuditEntry.objects.order_by("id").values_list("action", "count")) == [
+        (f"webhooks.{name}", 1) for name in ("test", "disable", "resume", "replay")
+    ]
+
+
+def test_a_replay_runs_in_steps_and_stops_while_the_endpoint_is_disabled(endpoint, monkeypatch):
+    monkeypatch.setattr("django_outbox.webhooks.outgoing.bulk_replay.CHUNK", 2)
+    monkeypatch.setattr("django_outbox.admin.bulk.SECONDS", 0)
+    client, made = staff(), endpoint()
+    place(), place(), place()
+    assert send() == 3
+    address = operate(client, made, "replay", include_delivered="on")["Location"]
+    assert client.get(address).context["progress"]["percent"] == 66
+    assert send() == 2
+    webhooks.disable_endpoint(made)
+    assert client.post(address, {"script": "1"}).json()["problem"]
+    webhooks.resume_endpoint(made)
+    assert staff("view_endpoint").post(address, {"cancel": ""}).status_code == 403
+    assert client.post(address, {"script": "1"}).json()["is_over"]
+    assert send() == 1
+    assert AuditEntry.objects.values_list("count", "outcome").get() == (3, "done")
 
 
 def test_the_lists_pause_and_resend(endpoint, receiver):

@@ -9,6 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.encryption import journal
+from django_outbox.encryption.audit import audited
 from django_outbox.encryption.erasure import Erasure, erase, erase_again
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.management import (
@@ -62,13 +63,19 @@ class Command(BaseCommand):
             raise CommandError("Pass either a person, such as customer:7, or --again.")
         try:
             if subject is None:
-                self.again(dry_run=options["dry_run"])
+                which = "erasures that a restore has undone"
+                with audited("persons.erase", which, dry_run=options["dry_run"]) as action:
+                    action.count = self.again(dry_run=options["dry_run"])
                 return
             person = Subject.of(subject)
             with chosen_tenant(options):
                 if options["interactive"] and not options["dry_run"]:
                     confirm(f"This erases {person} permanently.")
-                report = erase(person, dry_run=options["dry_run"])
+                with audited(
+                    "persons.erase", f"one {person.kind}", dry_run=options["dry_run"]
+                ) as action:
+                    report = erase(person, dry_run=options["dry_run"])
+                    action.count = 1
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
         self.show(report)
@@ -89,8 +96,8 @@ class Command(BaseCommand):
         for place, count in report.erased.items():
             self.stdout.write(f"  {place}: {count:,}")
 
-    def again(self, *, dry_run: bool) -> None:
-        """Make the database and the journal agree."""
+    def again(self, *, dry_run: bool) -> int:
+        """Make the database and the journal agree, and return the number of repeated erasures."""
         repeated = added = 0
         for report in erase_again(dry_run=dry_run):
             self.show(report)
@@ -106,3 +113,4 @@ class Command(BaseCommand):
         self.stdout.write(
             f"{repeated:,} erasures {verb} repeated, and {added:,} {verb} added to the journal."
         )
+        return repeated

@@ -9,6 +9,7 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
+from django_outbox.encryption.audit import audited
 from django_outbox.encryption.erasure import export_subject
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.management import (
@@ -16,6 +17,7 @@ from django_outbox.encryption.management import (
     chosen_tenant,
     database_errors_in_words,
 )
+from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import UnknownTenant
 
 
@@ -34,8 +36,10 @@ class Command(BaseCommand):
         """Print the export, or nothing if one of its values cannot be decrypted."""
         __traceback_hide__ = True
         try:
-            with chosen_tenant(options):
+            which = f"one {Subject.of(subject).kind}"
+            with chosen_tenant(options), audited("persons.export", which) as action:
                 exported = export_subject(subject)
+                action.count = 1
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
         self.stdout.write(json.dumps(exported, indent=2))

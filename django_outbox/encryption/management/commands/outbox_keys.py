@@ -16,6 +16,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import close_old_connections
 
 from django_outbox.encryption import conf, jwe, rotation
+from django_outbox.encryption.audit import audited
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.key_report import key_report
 from django_outbox.encryption.keyrings import KEY_BYTES, Key, KeyState, entry_of
@@ -186,8 +187,11 @@ class Command(BaseCommand):
                 ' must read them, declare the event type with encrypt_with="topic".'
             )
         jwk = jwe.exported_jwk(conf.keyring(), topic, kid)
-        if recipient:
-            ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
+        which = f"topic {topic}, key {jwk['kid']}" + (f", for {recipient}" if recipient else "")
+        with audited("keys.export", which) as action:
+            if recipient:
+                ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
+            action.count = 1
         self.stdout.write(json.dumps(jwk))
 
     def status(self, *, as_json: bool, ignore: Collection[str] = ()) -> None:
@@ -215,7 +219,9 @@ class Command(BaseCommand):
                 # The server or a proxy may have closed the idle connection during the wait.
                 close_old_connections()
 
-        tombstone = rotation.destroy(ring, kid, wait, ignore=ignore)
+        with audited("keys.destroy", f"key {kid} of the keyring {ring}") as action:
+            tombstone = rotation.destroy(ring, kid, wait, ignore=ignore)
+            action.count = 1
         self.stdout.write(
             f"No value uses {kid!r}. Replace its entry in the keyring {ring!r} with the line"
             " below, everywhere. If outbox_keys status then finds no value that uses the"

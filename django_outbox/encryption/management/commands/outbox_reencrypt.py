@@ -12,6 +12,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
 from django_outbox.encryption import conf, rotation
+from django_outbox.encryption.audit import Report, audited
 from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.key_report import Undecryptable, find_unreadable, undecryptable
 from django_outbox.encryption.keyrings import Keyring
@@ -94,28 +95,44 @@ class Command(BaseCommand):
                 with location.entered():
                     problems += map(str, find_unreadable(source, location.alias, rings))
             raise CommandError("\n".join([*problems, "Nothing was re-encrypted."]))
-        left = 0
-        for source, location in tasks:
-            with location.entered():
-                try:
-                    there = replace(task, using=location.alias)
-                    left += self.run(source, there, options["verbosity"], str(location))
-                except EncryptionError as error:
-                    problems.append(f"{source.name}: {error}")
-                problems += map(str, find_unreadable(source, location.alias, rings))
-        if left and not options["dry_run"]:
-            problems.append(f"Not done: {left:,} values are left. See the rows listed above.")
-        if problems:
-            raise CommandError("\n".join(problems))
+        with audited(
+            "keys.reencrypt", ", ".join(sources) or "all sources", dry_run=task.dry_run
+        ) as action:
+            for source, location in tasks:
+                with location.entered():
+                    try:
+                        there = replace(task, using=location.alias)
+                        self.run(source, there, options["verbosity"], str(location), action)
+                    except EncryptionError as error:
+                        problems.append(f"{source.name}: {error}")
+                    problems += map(str, find_unreadable(source, location.alias, rings))
+            if (left := action.skipped) and not options["dry_run"]:
+                problems.append(f"Not done: {left:,} values are left. See the rows listed above.")
+            if problems:
+                raise CommandError("\n".join(problems))
 
-    def run(self, source: rotation.Source, task: rotation.Task, verbosity: int, where: str) -> int:
-        """Re-encrypt one field or other source in one database. Return how many values remain."""
+    def run(
+        self,
+        source: rotation.Source,
+        task: rotation.Task,
+        verbosity: int,
+        where: str,
+        action: Report,
+    ) -> None:
+        """Re-encrypt one field or other source in one database, and add the counts to ``action``."""
+        shows_progress = verbosity == 1 and self.stderr.isatty()
 
         def report(step: rotation.Step) -> None:
+            action.count += step.changed
+            if shows_progress:
+                self.stderr.write(f"\r{action.count:,} values …\x1b[K", ending="")
+                self.stderr.flush()
             if verbosity > 1:
                 self.stdout.write(f"  up to {one_line(step.after)}: {step.changed:,} re-encrypted")
 
         result = rotation.reencrypt(source, task, report)
+        if shows_progress:
+            self.stderr.write("\r\x1b[K", ending="")
         verb = "would be re-encrypted" if task.dry_run else "re-encrypted"
         self.stdout.write(
             f"{source.name} ({where}): {result.changed:,} {verb}, {result.left:,} left"
@@ -124,7 +141,7 @@ class Command(BaseCommand):
             self.stderr.write(one_line(f"  pk {pk}: {reason}"))
         if len(result.failures) > _NAMED:
             self.stderr.write(f"  and {len(result.failures) - _NAMED:,} more")
-        return result.left
+        action.skipped += result.left
 
 
 def _is_in(source: rotation.Source, location: Location, alias: str) -> bool:
