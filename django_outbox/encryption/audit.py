@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from django.dispatch import Signal
 
@@ -40,5 +40,5 @@ def audited(
     with ExitStack() as stack:
         answers = [] if dry_run else action_starting.send(Report, report=report, request=request)
         for _receiver, manager in answers:
-            stack.enter_context(manager)
+            stack.enter_context(cast("AbstractContextManager[object]", manager))
         yield report

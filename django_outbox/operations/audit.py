@@ -208,7 +208,7 @@ class _Writer:
         # The savepoint keeps the caller's transaction usable if the table is missing.
         with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
             entry.updated_at = as_parameter(read_clock(alias), connection)
-            if entry.pk is None:
+            if tenant not in self.rows:
                 entry.started_at = entry.updated_at
             entry.details = storable(entry.details)
             entry.save(using=alias)

@@ -22,7 +22,14 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.deliveries import changes
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
-from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage, Status
+from django_outbox.models import (
+    Delivery,
+    DeliveryQuerySet,
+    DeliveryStatus,
+    Destination,
+    OutboxMessage,
+    Status,
+)
 from django_outbox.producer import uuid7
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner
@@ -254,7 +261,7 @@ def replaying_to(endpoint: Endpoint) -> AbstractContextManager[None]:
     return _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED)
 
 
-def _deliveries(endpoint: Endpoint) -> QuerySet[Delivery]:
+def _deliveries(endpoint: Endpoint) -> DeliveryQuerySet:
     """Return the endpoint's deliveries whose message is still in the outbox."""
     is_stored = Exists(OutboxMessage.objects.filter(message_id=OuterRef("message_id")))
     return Delivery.objects.using(outbox_alias()).filter(is_stored, destination_id=endpoint.pk)
