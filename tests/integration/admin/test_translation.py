@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from django.contrib import admin
+from django.contrib.auth.models import User
 from django.urls import reverse
 from django.utils import translation
 
@@ -37,7 +38,8 @@ def test_templates_have_no_text_outside_translation_tags():
     found = {}
     for path in PACKAGE.rglob("templates/**/*.html"):
         source = re.sub(
-            r"{% (comment|blocktranslate)\b.*?{% end\1 %}|{%.*?%}|{{.*?}}|{#.*?#}",
+            r"{% block bodyclass %}.*?{% endblock %}"
+            r"|{% (comment|blocktranslate)\b.*?{% end\1 %}|{%.*?%}|{{.*?}}|{#.*?#}",
             " ",
             path.read_text("utf-8"),
             flags=re.DOTALL,
@@ -80,25 +82,25 @@ def pseudo_locale(monkeypatch):
 
 
 def test_pages_in_a_pseudo_locale_show_only_translated_text_and_data(
-    database, admin_client, pseudo_locale, monkeypatch
+    database, client, pseudo_locale, monkeypatch
 ):
     monkeypatch.setattr(actions, "CHUNK", 1)
     monkeypatch.setattr(bulk, "SECONDS", 0)
     one_in_every_state(), make(), RelayProcess.objects.create(name="1")
+    client.force_login(User.objects.create_superuser("admin"))
     form = {"filters": "?state=dead"}
     pages = [
-        admin_client.post(f"{LIST}act/discard/", form),
-        admin_client.post(
-            f"{LIST}act/discard/", {**form, "confirmed": "1", "reason": "1"}, follow=True
-        ),
+        client.post(f"{LIST}act/discard/", form),
+        client.post(f"{LIST}act/discard/", {**form, "confirmed": "1", "reason": "1"}, follow=True),
     ]
     addresses = [f"{LIST}dashboard/", f"{LIST}dashboard/panel/", f"{LIST}?state=dead&topic=a.*"]
     for model in admin.site._registry:
-        if model._meta.app_label.startswith("django_outbox"):
+        # The page of keys reads every database, and this test may use only one.
+        if model._meta.app_label in {"django_outbox", "django_outbox_webhooks"}:
             name = f"admin:{model._meta.app_label}_{model._meta.model_name}"
             addresses.append(reverse(f"{name}_changelist"))
     addresses += [f"{LIST}{each.pk}/change/" for each in OutboxMessage.objects.all()]
-    pages += [admin_client.get(address, follow=True) for address in addresses]
+    pages += [client.get(address, follow=True) for address in addresses]
 
     found = {}
     for page in pages:

@@ -25,6 +25,7 @@ from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.tenancy import detected
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import (
+    AuditEntry,
     Delivery,
     ExternalCall,
     OutboxMessage,
@@ -32,6 +33,7 @@ from django_outbox.models import (
     StoredDeadLetter,
     StoredResponse,
 )
+from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.dead_letter_mover import move_queue
 from django_outbox.operations.dead_letter_queues import dead_letter_queues
 from django_outbox.publishers import locmem
@@ -329,3 +331,21 @@ def dead_letters():
     assert plant.broker.count(plant.queue) == 1
     plant.remove()
     plant.broker.disconnect()
+
+
+def audit_log():
+    """A tenant sees its own actions. An action without a tenant is in the shared log, or in each tenant's."""
+    for name in NAMES:
+        with tenant(name):
+            is_shared = detected().is_shared(AuditEntry)
+            with audited("test", name):
+                pass
+    with audited("test", "all") as entry:
+        entry.count = 2
+    for name in NAMES:
+        with tenant(name):
+            seen = set(entries().filter(action="test").values_list("selection", "count"))
+        assert seen - {("all", 2)} == {(name, 0)}
+        assert not (is_shared and ("all", 2) in seen)
+    if ("all", 2) not in seen:
+        assert entries().get(selection="all").count == 2
