@@ -99,7 +99,9 @@ class BulkAction(ABC):
             level = messages.SUCCESS if entry.count else messages.WARNING
             self.admin.message_user(self.request, self.report(entry), level)
         if entry.details:
-            self.admin.message_user(self.request, entry.details, messages.ERROR)
+            is_error = entry.outcome == AuditOutcome.FAILED or entry.skipped
+            level = messages.ERROR if is_error else messages.WARNING
+            self.admin.message_user(self.request, entry.details, level)
         return HttpResponseRedirect(back)
 
     def advance(self, entry: AuditEntry, seconds: float) -> str:
