@@ -1072,7 +1072,7 @@ class AuditEntry(models.Model):
     key = models.UUIDField(unique=True, default=uuid4, editable=False)
     # The active tenant, if tenants share this table.
     tenant = ExactCharField(_("tenant"), max_length=255, blank=True)
-    origin = models.CharField(_("started from"), max_length=10, choices=AuditOrigin)
+    origin = models.CharField(_("origin"), max_length=10, choices=AuditOrigin)
     actor = UnicodeTextField(_("who"), blank=True)
     user_id = ExactCharField(_("user id"), max_length=255, blank=True)
     action = models.CharField(_("action"), max_length=50)

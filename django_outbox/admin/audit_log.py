@@ -13,6 +13,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import ACTION_LABELS, entries
+from django_outbox.text import shortened
 
 
 class ActionFilter(admin.SimpleListFilter):
@@ -36,7 +37,7 @@ class ActionFilter(admin.SimpleListFilter):
 class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
     """The admin that lists the actions of all operators, newest first."""
 
-    list_display = ("started_at", "who", "what", "selection", "reason", "count", "result")
+    list_display = ("started_at", "who", "summary", "count", "result")
     list_filter = ("outcome", "origin", ActionFilter)
     lookups = frozenset({"outcome__exact", "origin__exact", "what"})
     ordering = ("-id",)
@@ -66,6 +67,12 @@ class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
     def what(self, row: AuditEntry) -> str:
         """Return the translated name of the action."""
         return str(ACTION_LABELS.get(row.action, row.action))
+
+    @admin.display(description=_("action"))
+    def summary(self, row: AuditEntry) -> str:
+        """Return the action, its selection and its reason for one cell, so that the list stays narrow."""
+        html = "<strong>{}</strong><div>{}</div><em>{}</em>"
+        return format_html(html, self.what(row), shortened(row.selection, 200), row.reason)
 
     @admin.display(description=_("outcome"))
     def result(self, row: AuditEntry) -> str:

@@ -27,7 +27,7 @@ class Migration(migrations.Migration):
                     models.CharField(
                         choices=[("admin", "admin"), ("command", "command"), ("python", "code")],
                         max_length=10,
-                        verbose_name="started from",
+                        verbose_name="origin",
                     ),
                 ),
                 (
