@@ -1,4 +1,4 @@
-"""Announce what operators do with keys and personal data, so that another app can keep an audit log."""
+"""A signal for operators' actions on keys and personal data, so that they can be audited."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from django.dispatch import Signal
 if TYPE_CHECKING:
     from django.http import HttpRequest
 
-#: Sent before an action starts, with ``report`` and ``request``. A receiver returns a context manager,
-#: inside which the action then runs.
+#: Sent before an audited action starts, with the arguments ``report`` and ``request``. Each
+#: receiver must return a context manager, inside which the action then runs.
 action_starting = Signal()
 
 
 @dataclass(slots=True)
 class Report:
-    """The description of an action. The action fills in the results."""
+    """The audit record of an operator's action, whose counts the action fills in as it runs."""
 
     action: str
     selection: str

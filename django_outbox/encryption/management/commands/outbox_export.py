@@ -27,13 +27,13 @@ class Command(BaseCommand):
     help = "Print a person's rows and stored messages as JSON. The output is in plaintext."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the subject and the tenant."""
+        """Add the argument that names the person, and the options that choose the tenant."""
         parser.add_argument("subject", metavar="KIND:ID", help="the person, such as customer:7")
         add_tenant_arguments(parser)
 
     @database_errors_in_words()
     def handle(self, *args: Any, subject: str, **options: Any) -> None:
-        """Print the export, or nothing if one of its values cannot be decrypted."""
+        """Print the person's data as JSON. Fail without output if a value is unreadable."""
         __traceback_hide__ = True
         try:
             which = f"one {Subject.of(subject).kind}"

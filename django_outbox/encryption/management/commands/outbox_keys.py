@@ -166,7 +166,7 @@ class Command(BaseCommand):
         )
 
     def wrap(self, ring: str, kms_key: str, kid: str | None, kms: str | None) -> None:
-        """Print the keyring's entries wrapped by this KMS key, or nothing if one of them fails."""
+        """Print the keyring's entries encrypted with this KMS key, or nothing if one fails."""
         service = _service(ring, kms)
         keys = [key for key in conf.load_keyring(ring) if kid in (None, key.kid)]
         if not keys:
@@ -178,7 +178,7 @@ class Command(BaseCommand):
         )
 
     def export(self, topic: str, kid: str | None, recipient: str) -> None:
-        """Print the topic's key, and record the recipient if one is given."""
+        """Print the topic's key for another service, and record the recipient if one is given."""
         versions = {v: each for (name, v), each in topic_subjects.items() if name == topic}
         if versions and versions[max(versions)].has_own_key:
             raise CommandError(
@@ -230,7 +230,7 @@ class Command(BaseCommand):
 
 
 def _own_kms(ring: str) -> str | None:
-    """Return the name of the service that wraps this keyring, or None if it is not wrapped."""
+    """Return the name of the KMS that encrypts this keyring's keys, or None if none does."""
     provider = conf.encryption_settings().providers.get(ring)
     return provider.kms if isinstance(provider, WrappedKeys) else None
 

@@ -34,7 +34,7 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the arguments that select the sources and the database, and control the batches."""
+        """Add the arguments that select the fields and the database, and control the batches."""
         parser.add_argument(
             "sources",
             nargs="*",
@@ -90,7 +90,8 @@ class Command(BaseCommand):
         failed = _try_primary_key(tasks, rings)
         problems = [*map(str, surveyed.gaps), *(f"{each} {each.HINT}" for each in failed)]
         if any(each.is_total for each in failed):
-            # With a wrong primary key, re-encrypting would move readable values under it.
+            # The primary key may be the wrong key. Stop here, because re-encrypting would move
+            # readable values under it.
             for source, location in tasks:
                 with location.entered():
                     problems += map(str, find_unreadable(source, location.alias, rings))
@@ -145,7 +146,10 @@ class Command(BaseCommand):
 
 
 def _is_in(source: rotation.Source, location: Location, alias: str) -> bool:
-    """Return whether this alias leads to the same tables as the location."""
+    """Return whether the database ``alias`` has the same tables of this source as ``location``.
+
+    Two aliases can refer to the same database.
+    """
     with location.entered():
         return tables_of(source, alias) == tables_of(source, location.alias)
 
