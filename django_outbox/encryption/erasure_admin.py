@@ -16,7 +16,8 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.erasure import Erasure, erase
+from django_outbox.encryption.erasure import erase
+from django_outbox.encryption.erasure_places import Erasure
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.locations import all_rows
 from django_outbox.encryption.subject_fields import subject_fields_of

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.contrib.auth import get_user_model
@@ -16,6 +16,7 @@ from django.db.models.lookups import Contains
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
+from django_outbox.encryption.erasure_places import Erasure, Person
 from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject
 from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.locations import all_rows, has_hidden_rows, has_table
@@ -25,9 +26,6 @@ from django_outbox.encryption.subject_fields import subject_column, subject_name
 from django_outbox.encryption.subject_keys import in_chunks, key_rows
 from django_outbox.encryption.subjects import Erased, Subject
 from django_outbox.encryption.tenancy import detected
-
-if TYPE_CHECKING:
-    from django_outbox.encryption.erasure import Erasure, Person
 
 
 class _Owner(Enum):

@@ -23,7 +23,7 @@ from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption import erasure, subject_keys
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.erasure import Erasure, Person
+from django_outbox.encryption.erasure_places import Erasure, Person
 from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.journal import in_tenant_if_known
 from django_outbox.encryption.jwe import (

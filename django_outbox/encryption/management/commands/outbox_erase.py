@@ -10,7 +10,8 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.encryption import journal
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.erasure import Erasure, erase, erase_again
+from django_outbox.encryption.erasure import erase, erase_again
+from django_outbox.encryption.erasure_places import Erasure
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.management import (
     add_tenant_arguments,
