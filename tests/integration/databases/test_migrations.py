@@ -15,7 +15,8 @@ pytestmark = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite
 
 
 def migrate(target: str | None = None) -> None:
-    call_command("migrate", "django_outbox", *([target] if target else []), verbosity=0)
+    """Without a target, migrate every app, because going back also unapplies the apps that depend on this one."""
+    call_command("migrate", *(["django_outbox", target] if target else []), verbosity=0)
 
 
 def tables() -> set[str]:
@@ -29,6 +30,7 @@ def one(sql: str) -> object:
 
 
 def test_the_tables_go_and_come_back(database: Database) -> None:
+    before = connection.introspection.table_names()
     try:
         migrate("zero")
         assert tables() == set()
@@ -37,6 +39,7 @@ def test_the_tables_go_and_come_back(database: Database) -> None:
     finally:
         migrate()
     assert tables() == {"django_outbox_outboxmessage"}
+    assert set(before) <= set(connection.introspection.table_names())
     write(database, new_message())
     assert database.claim(LIMITS, "host:1") is not None
 
@@ -44,7 +47,7 @@ def test_the_tables_go_and_come_back(database: Database) -> None:
 def test_building_indexes_can_be_repeated_after_it_was_interrupted(database: Database) -> None:
     call_command("migrate", "django_outbox", "0009", fake=True, verbosity=0)
     migrate("0010")
-    call_command("migrate", "django_outbox", fake=True, verbosity=0)
+    call_command("migrate", fake=True, verbosity=0)
     test_each_database_has_the_indexes_it_can_have(database)
 
 

@@ -86,7 +86,7 @@ def test_json_has_the_documented_keys(database):
     }
     assert set(found["latency"]) == {"median_seconds", "p99_seconds"}
     [failure] = found["failures"]
-    assert set(failure) == {"error", "topic", "status", "count", "is_estimate", "oldest"}
+    assert set(failure) == {"error", "cause", "topic", "status", "count", "is_estimate", "oldest"}
     [relay] = found["relays"]
     assert set(relay) == {"name", "started_at", "seen_at", "is_alive", "open_breakers"}
 
