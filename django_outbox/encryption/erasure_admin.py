@@ -25,7 +25,8 @@ from django_outbox.encryption.subject_keys import keys_alias
 from django_outbox.encryption.subjects import Subject
 
 PERMISSION = "django_outbox_encryption.erase_subject"
-#: The most rows for one action, because each erasure scans tables while the request waits.
+#: The maximum number of rows that can be selected at once, because each erasure scans tables while
+#: the request waits.
 MOST = 20
 
 
@@ -51,7 +52,7 @@ class EraseMixin:
             self.actions = [*actions, "erase_persons"]
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
-        """Run Django's checks, and report if it is unclear whom a row belongs to."""
+        """Run Django's admin checks, and report an error if no field identifies a row's person."""
         found: list[checks.CheckMessage] = super().check(**kwargs)  # type: ignore[misc]  # a mixin
         declared = self._subject()
         if declared is None or declared[1] not in {
@@ -97,11 +98,13 @@ class EraseMixin:
                 dry_run=not is_confirmed,
             )
             with recorded as action, transaction.atomic(using=keys_alias()):
-                # In a fixed order, so that two actions with common persons cannot deadlock.
+                # Erase in a fixed order, so that two actions that select the same persons cannot
+                # deadlock.
                 persons = sorted(set(subjects.values()), key=str)
                 reports = [erase(each, dry_run=not is_confirmed) for each in persons]
                 if is_confirmed:
-                    # The rows are read again, so that the log gets no value from before.
+                    # Read the rows again, so that the admin's log does not record a value from
+                    # before the erasure.
                     rows = all_rows(self.model, keys_alias()).filter(pk__in=list(subjects))
                     for row in rows:
                         self.log_change(request, row, f"Erased {subjects[row.pk]}.")

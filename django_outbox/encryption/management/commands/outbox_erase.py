@@ -26,7 +26,10 @@ from django_outbox.encryption.tenancy import UnknownTenant
 
 
 class Command(BaseCommand):
-    """Erase a person. System checks are skipped, because one fails until ``--again`` has run."""
+    """The command that erases a person.
+
+    System checks are skipped, because after a restore one of them fails until ``--again`` has run.
+    """
 
     help = (
         "Make every value that is encrypted with a person's key unreadable, and list the places"
@@ -35,7 +38,7 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the subject, ``--again`` and the options that both share."""
+        """Add the argument that names the person, ``--again``, and the other options."""
         parser.add_argument(
             "subject", nargs="?", metavar="KIND:ID", help="the person, such as customer:7"
         )
@@ -59,7 +62,7 @@ class Command(BaseCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, subject: str | None, again: bool, **options: Any) -> None:
-        """Erase the person, or apply the journal."""
+        """Erase the person, or with ``--again`` repeat the erasures that a restore has undone."""
         if again == (subject is not None):
             raise CommandError("Pass either a person, such as customer:7, or --again.")
         try:
