@@ -38,6 +38,7 @@ def timed(client: Client, name: str, address: str, form: dict):
 
 def measure(client: Client, filters: str, steps: int) -> None:
     print(filters)
+    timed(client, "cold page", ACT, {"filters": filters})
     page = timed(client, "confirmation", ACT, {"filters": filters})
     form = {**dict(page.context["chosen"].fields()), "confirmed": "1", "reason": "benchmark"}
     address = timed(client, "first step", ACT, form)["Location"]

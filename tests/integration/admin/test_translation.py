@@ -16,12 +16,29 @@ from django.utils import translation
 import django_outbox
 from django_outbox.admin import actions, bulk
 from django_outbox.models import OutboxMessage, RelayProcess
+from django_outbox.webhooks.outgoing.policy import ErrorClass
 from tests.integration.admin.conftest import LIST, make, one_in_every_state
 
 PACKAGE = Path(django_outbox.__file__).parent
 _SHOWN_ATTRIBUTES = r'\b(?:aria-label|title|placeholder|alt|data-label)="([^"]*)"|type="submit"(?![^>]*name=)[^>]*\bvalue="([^"]*)"'
 #: Names that are the same in every language.
 _NAMES = {"Idempotency-Key"}
+#: Stored values and codes that the pages show.
+_DATA = {
+    "admin",
+    "dead",
+    "discarded",
+    "default",
+    "invoice",
+    "host",
+    "tenant",
+    "acme",
+    "task",
+    "UTC",
+}
+_DATA |= {each.value for each in ErrorClass}
+#: Django's own templates do not translate these alternative texts of icons.
+_OF_DJANGO = {"Search", "True", "False"}
 
 
 def visible_text(html):
@@ -109,9 +126,5 @@ def test_pages_in_a_pseudo_locale_show_only_translated_text_and_data(
         text, count = visible_text(content), 1
         while count:
             text, count = re.subn(r"⟦[^⟦⟧]*⟧", " ", text)
-        found[page.request["PATH_INFO"]] = words_in(text) - _DATA
+        found[page.request["PATH_INFO"]] = words_in(text) - _DATA - _OF_DJANGO
     assert {address: words for address, words in found.items() if words} == {}
-
-
-#: Stored values that the pages show.
-_DATA = {"admin", "dead", "invoice", "host", "tenant", "acme", "task", "UTC"}

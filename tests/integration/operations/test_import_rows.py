@@ -8,7 +8,7 @@ from django.db import transaction
 
 from django_outbox import Event
 from django_outbox.exceptions import ImportStopped
-from django_outbox.models import OutboxMessage
+from django_outbox.models import AuditEntry, OutboxMessage
 from django_outbox.operations import import_rows as importing
 from django_outbox.operations.import_rows import import_rows
 from tests.conftest import EVERY_DATABASE
@@ -115,3 +115,13 @@ def test_rows_that_a_replica_still_has_are_not_reported_as_left(database, settin
 def test_a_function_that_is_not_there_is_named(database):
     with pytest.raises(CommandError, match=r"'shop\.moving' cannot be imported"):
         call_command("outbox_import", "shop.moving", f"{__name__}.event")
+
+
+def test_a_dry_run_imports_nothing_and_an_import_is_audited(database, capsys):
+    add(1, 2, 3)
+    command = ["outbox_import", f"{__name__}.waiting", f"{__name__}.event"]
+    call_command(*command, "--dry-run")
+    assert "3" in capsys.readouterr().out
+    assert (amounts(), waiting().count()) == ([], 3)
+    call_command(*command)
+    assert AuditEntry.objects.values_list("action", "count").get() == ("messages.import", 3)
