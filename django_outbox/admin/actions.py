@@ -42,7 +42,7 @@ CHOSEN = 1_000
 MOST = 100_000
 #: Seconds for which a confirmation page searches for messages.
 SECONDS = 1.5
-#: The most matches that one step reads.
+#: The maximum number of matching messages that one request of a bulk action reads.
 _PER_STEP = 20_000
 #: The maximum numbers of topics and messages that a confirmation page lists.
 _TOPICS, _NAMED = 10, 20
@@ -206,13 +206,17 @@ class Preview:
     """The number of messages that an action would change, grouped by topic."""
 
     chosen: Chosen
-    """The previewed messages, which the confirmation form posts back."""
+    """The messages that were counted. The confirmation form posts this choice back to run the
+    action.
+    """
     by_topic: Counter[str]
     in_flight: int = 0
     others: int = 0
     """The number of individually selected messages whose status the action does not apply to."""
     has_rest: bool = False
-    """Whether the count has reached its limit, so that the action may change more messages."""
+    """Whether counting stopped early, so that the action may change more messages than were
+    counted.
+    """
 
     @property
     def number(self) -> int:
@@ -250,7 +254,10 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
 
 
 class BulkOnMessages(BulkAction):
-    """Requeues, discards or replays messages. Each chunk commits together with the action's position."""
+    """The admin's bulk action that requeues, discards or replays messages.
+
+    Each chunk commits together with the record of the action's progress.
+    """
 
     admin: MessagesAdmin
 
@@ -263,7 +270,9 @@ class BulkOnMessages(BulkAction):
         return self.admin.may(self.request, self.action.name)
 
     def work(self, step: Step) -> bool:
-        """Change the next matches, and return whether they were the last ones."""
+        """Apply the action to the next chunks of matching messages, and return whether it is
+        complete.
+        """
         among, after = self.admin.get_queryset(self.request), step.plan["after"]
         if after >= step.plan["last"]:
             return True
@@ -293,12 +302,12 @@ class BulkOnMessages(BulkAction):
         self.action.action.apply(chunk, reason=step.plan["reason"], record=record)
 
     def report(self, entry: AuditEntry) -> str:
-        """Return how many messages were changed and skipped."""
+        """Return a text that tells the user how many messages were changed and skipped."""
         in_flight = (entry.plan or {}).get("in_flight", 0)
         return self.action.report(Changed(entry.count, in_flight, entry.skipped - in_flight))
 
     def origin(self, entry: AuditEntry) -> str:
-        """Return the path of the message list."""
+        """Return the URL path of the message list, from which this action is started."""
         return self.admin.list_address()
 
 

@@ -27,7 +27,7 @@ class ActionFilter(admin.SimpleListFilter):
         return [(code, str(label)) for code, label in ACTION_LABELS.items()]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the entries of the chosen action."""
+        """Return the audit log entries of the selected action, or all entries if none is selected."""
         if self.value() is None:
             return queryset
         is_known = self.value() in ACTION_LABELS

@@ -29,16 +29,20 @@ from django_outbox.operations.selection import Selection
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
 
-#: A step starts no new chunk after this many seconds.
+#: The seconds after which one request of a bulk action starts no further chunk.
 SECONDS = 1.0
-#: The same limit for a step that the user starts with the button, because the browser has no JavaScript.
+#: The same limit as ``SECONDS``, for a request that the user starts with the button because the
+#: browser has no JavaScript.
 SECONDS_BY_HAND = 3.0
-#: The page continues by itself only if the action was active this recently. Otherwise the user decides.
+#: The progress page continues a bulk action automatically only if the action was last worked on
+#: within this time. Otherwise the user has to press a button.
 _RECENT: Final = timedelta(minutes=1)
 
 
 class BulkAction(ABC):
-    """One kind of bulk action, as the user of one request may apply it.
+    """The base class of admin actions that are too large for one request, and so run in several.
+
+    An instance represents one kind of action for the user of the current request.
 
     :param admin: The admin that has the URL pattern ``<app>_<model>_progress`` for ``progress_page``.
     :param code: The action's code in the audit log.
@@ -53,7 +57,9 @@ class BulkAction(ABC):
 
     @abstractmethod
     def work(self, step: bulk.Step) -> bool:
-        """Do one step, and return whether the action is complete."""
+        """Carry out as much of the action as fits into one request, and return whether it is
+        complete.
+        """
 
     @abstractmethod
     def report(self, entry: AuditEntry) -> str:
@@ -72,7 +78,10 @@ class BulkAction(ABC):
         back: str,
         write_admin_log: Callable[[], object],
     ) -> HttpResponse:
-        """Do the first step. Redirect to ``back`` if that was all, or else to the progress page.
+        """Start the bulk action, carry out its first part, and return a redirect.
+
+        The redirect leads to ``back`` if the action is already complete, and otherwise to the
+        progress page.
 
         If the form's ``key`` has started an action already, that action is continued instead.
         """
@@ -105,7 +114,10 @@ class BulkAction(ABC):
         return HttpResponseRedirect(back)
 
     def advance(self, entry: AuditEntry, seconds: float) -> str:
-        """Do one step and reload the entry. Return the problem that stopped the step, or ""."""
+        """Carry out the next part of the bulk action, and reload its audit log entry.
+
+        Return the text of the error that interrupted the work, or an empty string.
+        """
         try:
             bulk.advance(entry, self.work, seconds)
         except OutboxError as error:
@@ -123,7 +135,7 @@ def _key(request: HttpRequest) -> UUID:
 
 
 def progress_page(request: HttpRequest, key: UUID, offered: Iterable[BulkAction]) -> HttpResponse:
-    """Show a bulk action's progress. On POST, do the next step or cancel the action.
+    """Show a bulk action's progress. On POST, carry out its next part or cancel it.
 
     Only the user who started the action can continue it. Anybody who may apply such an action can cancel it.
     """

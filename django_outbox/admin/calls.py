@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from django.urls import URLPattern
 
 
-#: The most calls that are resolved at a time.
+#: The maximum number of external requests whose outcome an operator can record at once.
 MOST = 500
 
 
@@ -65,7 +65,7 @@ class CallStateFilter(admin.SimpleListFilter):
 
 
 class OutcomeField(forms.JSONField):
-    """An optional JSON value."""
+    """A form field for the JSON result of an external request. It may be left empty."""
 
     def prepare_value(self, value: Any) -> Any:
         """Display a missing value as an empty field instead of ``null``."""
@@ -248,7 +248,10 @@ def resolve_page(
 def _requeue(
     admin: ExternalCallAdmin, request: HttpRequest, calls: list[ExternalCall], reason: str
 ) -> int:
-    """Requeue the dead letters of the calls, tell the user the result, and return their number."""
+    """Requeue the dead-lettered messages of these external requests, and return their number.
+
+    The user is told the result through Django's messages.
+    """
     which = ", ".join(f"{call.consumer}: {call.message_id}" for call in calls)
     audit_selection(request, which, gettext("Requeue"), reason)
     try:

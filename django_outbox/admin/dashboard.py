@@ -97,7 +97,8 @@ def _height(number: int, most: int) -> float:
 
 #: Seconds between two refreshes of a visible page.
 SECONDS = 5
-#: The maximum number of processes that the dashboard lists. Each kind also has a list of its own.
+#: The maximum number of processes that the dashboard lists. Relays and consumer processes also have
+#: admin lists of their own.
 _PROCESSES = 20
 
 
@@ -189,14 +190,20 @@ def _outbox_row(stats: Stats) -> FlowRow:
 
 
 def _brokers(stats: Stats) -> dict[str, str | None]:
-    """Return the problem of each publisher's broker: an empty string if it is up, and None if nobody checked."""
+    """Return the state of each publisher's broker, by alias.
+
+    The value is an empty string if the broker is up, the reason if it is down, and None if it has
+    not been checked.
+    """
     routes = outbox_settings().routes
     routed = dict.fromkeys(routes.publishers_of(EVERY_TOPIC)) if routes.are_relayed else {}
     return {**routed, **stats.broker_problems}
 
 
 def _recent(processes: Sequence[RelaySeen | ConsumerSeen]) -> list[RelaySeen | ConsumerSeen]:
-    """Return the running processes, then those that were killed, then those that were stopped."""
+    """Return the processes to show on the dashboard: running ones, then killed ones, then stopped
+    ones.
+    """
     return sorted(processes, key=lambda each: (not each.is_alive, each.has_stopped))[:_PROCESSES]
 
 

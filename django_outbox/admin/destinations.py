@@ -60,7 +60,7 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
     @admin.display(description=gettext_lazy("topic patterns"), empty_value="-")
     def topics(self, destination: Destination) -> str:
-        """Return the stored patterns."""
+        """Return the destination's stored topic patterns, separated by commas."""
         return ", ".join(destination.patterns)
 
     @admin.display(description=gettext_lazy("dead letters"))
@@ -76,7 +76,11 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
     @admin.display(description=gettext_lazy("in the code"))
     def in_the_code(self, destination: Destination) -> str:
-        """Say whether the code declares all that is stored, and otherwise link to the removal."""
+        """Return a text that says whether the code still declares this destination and all its
+        patterns.
+
+        If it does not, the text links to the page that removes what is obsolete.
+        """
         stored = compared(destination)
         if stored.is_in_use and not stored.undeclared_patterns:
             return _("Yes")
@@ -90,7 +94,10 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
 
 class RemovalForm(ReasonForm):
-    """The reason for removing a consumer, and the consent to lose its deliveries."""
+    """The form that confirms the removal of a stored consumer.
+
+    It asks for a reason, and whether unfinished and dead deliveries may be deleted too.
+    """
 
     with_deliveries = forms.BooleanField(
         required=False,
@@ -100,11 +107,14 @@ class RemovalForm(ReasonForm):
 
 
 class _OutOfTime(Exception):
-    """Ends a removal between two chunks."""
+    """Raised to interrupt the removal of a consumer when the request has used up its time."""
 
 
 def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpResponse:
-    """Ask for a reason, and then remove the consumer, or only its undeclared patterns if it is in use."""
+    """Show the confirmation form for removing a stored consumer, and remove the consumer on POST.
+
+    If the consumer is still in use, only the patterns that the code no longer declares are removed.
+    """
     if not site.may(request, "delete"):
         raise PermissionDenied
     destination = site.get_queryset(request).filter(pk=pk).first()

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 else:
     _Paginator = Paginator
 
-#: The time limit for a search by unindexed columns. The list then says how far it has searched.
+#: The time limit in seconds for a search by unindexed columns. The list then says how far it has
+#: searched.
 SECONDS = 3.0
 
 
@@ -54,7 +55,7 @@ class CappedPaginator(_Paginator):
 # The filters in the URL. The list, the confirmation page and the actions all parse the same query
 # string, so that an action applies to the messages that the list showed.
 
-#: The separator of tags in the query string; no tag contains it.
+#: The separator between blind index tags in the query string. No tag contains it.
 _BETWEEN_TAGS = ","
 _TIMES = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d"]
 

@@ -48,14 +48,14 @@ class DeadLetter:
     headers: Mapping[str, Any] = field(repr=False)
     body: bytes = field(repr=False)
     decode: Callable[[], Message] = field(repr=False, compare=False)
-    """A function that returns the event in the broker's format, or raises ``MalformedMessage``."""
+    """A function that parses the dead letter into a ``Message``, or raises ``MalformedMessage``."""
     cause: str = ""
     """The ``Cause`` of the failure. It is empty if the broker or an older version dead-lettered the message."""
 
 
 @dataclass(slots=True)
 class Visit:
-    """The counts from one scan of a dead-letter queue."""
+    """The result of scanning a dead-letter queue: how many messages were read, requeued and so on."""
 
     total: int
     """The number of dead letters in the queue when the scan started."""
@@ -67,7 +67,7 @@ class Visit:
     interruption: str = ""
     """Why the scan ended early, if it did. Changes made up to that point are not undone."""
     moved: int = 0
-    """The number of dead letters that were moved from the broker to the table."""
+    """The number of dead letters that were moved from the broker to the database."""
     last: int = 0
     """For dead letters in the database, the value of ``Selection.after`` that continues the action."""
 
@@ -103,20 +103,23 @@ class DeadLetterStore(Protocol):
         ...
 
 
-#: A broker's message as named byte strings. Only the broker's own store interprets them.
+#: A dead letter in the broker's own format, as (name, bytes) pairs. It is stored unchanged, and
+#: only the code for that broker can parse it.
 RawLetter: TypeAlias = Sequence[tuple[str, bytes | None]]
 
 
 @dataclass(frozen=True, slots=True)
 class TakenLetter:
-    """A dead letter that was received in order to be moved to the table."""
+    """A dead letter that was read from a broker, and is about to be stored in the database."""
 
     letter: DeadLetter
     raw: RawLetter = field(repr=False)
     identity: bytes = field(repr=False)
-    """Bytes that are equal if the broker redelivers the dead letter."""
+    """Bytes that identify the dead letter, so that it is stored only once if it is redelivered."""
     may_recur: bool
-    """Whether the message can have the same identity after it was requeued and has failed again."""
+    """Whether the same ``identity`` can appear again because the message was requeued and failed
+    again.
+    """
 
     @property
     def size(self) -> int:
@@ -124,30 +127,40 @@ class TakenLetter:
         return sum(len(name) + len(value or b"") for name, value in self.raw)
 
 
-#: Commits dead letters. It returns an empty string for each stored one, and a reason for each other one.
+#: A function that stores dead letters in the database and commits. It returns one string for each:
+#: empty if the dead letter was stored, or else the reason why it was not.
 Keep: TypeAlias = Callable[[Sequence[TakenLetter]], Sequence[str]]
-#: Publishes dead letters to their original queue, and returns the positions of those that the broker has
-#: confirmed. It records refusals and outages in the ``Visit``.
+#: A function that publishes stored dead letters to their original queue, and returns the positions
+#: of those that the broker has confirmed. It records refusals and outages in its ``Visit``
+#: argument.
 SendBack: TypeAlias = Callable[[Sequence[RawLetter], Visit], Sequence[int]]
 
 
 @runtime_checkable
 class MovableStore(Protocol):
-    """The additional methods of a ``DeadLetterStore`` whose dead letters can be moved to the table."""
+    """The extra methods that a ``DeadLetterStore`` needs to move its dead letters to the database."""
 
     def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        """Pass dead letters to ``keep``, and then remove those that it has stored from the broker.
+        """Move dead letters from a queue of the broker to the database, and return the counts.
+
+        ``keep`` stores them in the database. Only those that it has stored are removed from the
+        broker.
 
         One call may move only some of them, or none if another process is reading the queue.
         """
         ...
 
     def restore(self, raw: RawLetter) -> DeadLetter:
-        """Parse a moved dead letter, without connecting to the broker."""
+        """Rebuild a ``DeadLetter`` from the data that was stored in the database, without
+        connecting.
+        """
         ...
 
     def returning(self, queue: str) -> AbstractContextManager[SendBack]:
-        """Return a context manager for a function that requeues what was moved from this dead-letter queue."""
+        """Return a context manager that yields a function for requeueing stored dead letters.
+
+        ``queue`` is the dead-letter queue from which they were moved to the database.
+        """
         ...
 
 
@@ -175,7 +188,7 @@ class SeveralStores:
         return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """Return the counts of each broker, with None for the queues of a broker that is down."""
+        """Return the number of dead letters in each queue, or None if the queue's broker is down."""
         places = {name: self._place(name) for name in queues}
         numbers: dict[str, int | None] = dict.fromkeys(queues)
         for alias, store in self._stores.items():
@@ -188,7 +201,10 @@ class SeveralStores:
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Scan the queue on its broker. If that broker is down, the other brokers remain usable."""
+        """Call ``decide`` for each dead letter in the queue, on whichever broker has that queue.
+
+        If that broker is down, raise an error. The other brokers remain usable.
+        """
         alias, name = self._place(queue)
         if alias not in self._outages:
             try:

@@ -1,8 +1,9 @@
-"""Changes to deliveries that keep the order of aggregates intact.
+"""Requeue, discard, cancel and delete deliveries, while keeping each aggregate's messages in order.
 
-Each function takes a queryset of deliveries, skips those that are not in a state that it applies to, and
-returns how many it has changed. Inside a transaction the change is part of it. Otherwise every 1,000 deliveries
-commit by themselves. Bind the queryset to the outbox's database with ``using()``.
+Each function takes a queryset of deliveries, skips those that are not in a state that it applies
+to, and returns how many it has changed. Inside a transaction the change is part of it. Otherwise
+the changes are committed 1,000 deliveries at a time. Bind the queryset to the outbox's database
+with ``using()``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ _OPEN_STATUSES: Final = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
 _OPEN: Final = Q(status__in=_OPEN_STATUSES)
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 _NOT_RUNNING: Final = Q(is_running=False) | Q(lease_expires_at__lte=DatabaseNow())
-#: Clearing the token fences off a worker that has claimed the delivery.
+#: The column values that every change sets. Without the lease token, a worker that has already
+#: claimed the delivery can no longer update it.
 _COMMON: Final[dict[str, Any]] = {
     "may_unblock": Case(When(ordering_key=None, then=False), default=True),
     "lease_token": None,
@@ -50,9 +52,10 @@ _DISCARDED: Final[dict[str, Any]] = {
 
 
 def requeue(deliveries: QuerySet[Delivery]) -> int:
-    """Give dead and discarded deliveries a full set of new attempts.
+    """Requeue the dead and discarded deliveries in the queryset, and return their number.
 
-    An ordered delivery goes before the blocked ones of its aggregate, but waits for one that is pending.
+    Their attempts are reset to 0. An ordered delivery is handled before the blocked deliveries of
+    its aggregate, but after one that is already pending.
     """
     return _update(
         deliveries, Q(status__in=[DeliveryStatus.DEAD, DeliveryStatus.DISCARDED]), _REOPENED
@@ -60,7 +63,9 @@ def requeue(deliveries: QuerySet[Delivery]) -> int:
 
 
 def reset(deliveries: QuerySet[Delivery]) -> int:
-    """Deliver done, dead and discarded deliveries again, as for a replay.
+    """Make the finished deliveries in the queryset due again for a replay, and return their number.
+
+    A delivery is finished if it is done, dead or discarded.
 
     A consumer still skips a message that is in its inbox.
     """
@@ -68,7 +73,10 @@ def reset(deliveries: QuerySet[Delivery]) -> int:
 
 
 def discard(deliveries: QuerySet[Delivery], note: str = "") -> int:
-    """Discard dead deliveries, and open ones whose handler is not running. Their successors then proceed.
+    """Discard the deliveries in the queryset, and return how many were discarded.
+
+    This applies to dead deliveries, and to pending or blocked ones whose handler is not running.
+    Later deliveries of the same aggregates can then proceed.
 
     ``note`` is added to ``last_error`` on a line of its own, so it must not contain personal data.
     """
@@ -79,15 +87,20 @@ def discard(deliveries: QuerySet[Delivery], note: str = "") -> int:
 
 
 def cancel(deliveries: QuerySet[Delivery], reason: str = "cancelled") -> int:
-    """Discard the deliveries that were never attempted, even if a worker has already claimed them."""
+    """Discard the deliveries in the queryset that were never attempted, and return their number.
+
+    This includes deliveries that a worker has claimed but not started.
+    """
     return _update(deliveries, _OPEN & Q(started_at=None), {**_DISCARDED, "last_error": reason})
 
 
 def delete(deliveries: QuerySet[Delivery]) -> int:
-    """Delete done, dead and discarded deliveries. The successors of a dead one then proceed.
+    """Delete the done, dead and discarded deliveries in the queryset, and return their number.
 
-    A finished delivery is what keeps a repeated fan-out from creating it again, so keep it for as long as its
-    message is pending in the outbox.
+    Deliveries that were blocked by a deleted dead delivery can then proceed.
+
+    Do not delete a delivery while its message is still pending in the outbox. The relay could
+    publish the message again, and would then create the delivery a second time.
     """
     count = 0
     for chunk in _chunks(deliveries.filter(~_OPEN)):
@@ -101,7 +114,10 @@ def delete(deliveries: QuerySet[Delivery]) -> int:
 
 
 def _delete_unless_awaited(chunk: QuerySet[Delivery]) -> tuple[int, bool]:
-    """Delete the finished deliveries that no successor waits for. Return their number and whether others remain."""
+    """Delete the finished deliveries, except those for which a later delivery may still be waiting.
+
+    Return the number of deleted rows, and whether any finished delivery was kept.
+    """
     database = store_for(chunk.db).database
     is_awaited = Case(When(_BLOCKING | Q(may_unblock=True), then=True), default=False)
     locked = chunk.select_for_update().order_by("id").values_list("id", "status", is_awaited)

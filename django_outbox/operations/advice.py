@@ -1,4 +1,4 @@
-"""What an operator should do about each cause of a failure."""
+"""The advice that operators see for each ``Cause`` of a failed message."""
 
 from __future__ import annotations
 

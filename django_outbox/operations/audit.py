@@ -66,13 +66,13 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
 
 
 def name_actions(labels: Mapping[str, StrOrPromise]) -> None:
-    """Add the names that the admin shows for the actions of another app."""
+    """Register display names for another app's actions in the audit log, keyed by action code."""
     ACTION_LABELS.update(labels)
 
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """Who performs an action."""
+    """The operator whom the audit log names for an action, and where the action was started."""
 
     name: str
     origin: AuditOrigin = AuditOrigin.PYTHON
@@ -80,12 +80,16 @@ class Actor:
 
     @classmethod
     def of_request(cls, request: HttpRequest) -> Actor:
-        """Return the user who is logged in to the admin."""
+        """Return an ``Actor`` for the admin user who made this request."""
         return cls(request.user.get_username(), AuditOrigin.ADMIN, str(request.user.pk))
 
     @classmethod
     def of_command(cls) -> Actor:
-        """Return the account that runs this process, or the one that used ``sudo``, and the host."""
+        """Return an ``Actor`` named ``account@host`` for the person who runs this management
+        command.
+
+        With ``sudo``, the account is that of the user who ran ``sudo``.
+        """
         try:
             account = os.environ.get("SUDO_USER") or getpass.getuser()
         except (KeyError, OSError):  # A container may run with a user id that has no name.
@@ -94,7 +98,11 @@ class Actor:
 
 
 def described(selection: Selection) -> str:
-    """Describe a selection in English, without the typed values that could identify a person."""
+    """Describe a selection's filters in English for the audit log.
+
+    The aggregate id, the correlation id and the error text are masked, because they could identify
+    a person.
+    """
     hidden = {
         name: _HIDDEN
         for name in ("aggregate_id", "correlation_id", "error")
@@ -105,14 +113,16 @@ def described(selection: Selection) -> str:
 
 
 def entries() -> QuerySet[AuditEntry]:
-    """Return the entries that the active tenant may see, or all entries if no tenant is active."""
+    """Return the audit log entries of the active tenant, or all entries if no tenant shares the
+    table.
+    """
     rows = AuditEntry.objects.using(outbox_alias())
     tenant = sharing_tenant(AuditEntry)
     return rows if tenant is None else rows.filter(tenant=tenant[:255])
 
 
 def new_entry(action: str, selection: Selection | str, by: Actor, reason: str = "") -> AuditEntry:
-    """Return an entry that has not been saved yet."""
+    """Return a new, unsaved audit log entry that says who applies which action to what, and why."""
     return AuditEntry(
         tenant=(sharing_tenant(AuditEntry) or "")[:255],
         origin=by.origin,
@@ -130,7 +140,9 @@ def storable(text: str) -> str:
 
 
 def now() -> datetime:
-    """Return the time of the audit log's database, in the form in which it is stored."""
+    """Return the current time by the clock of the audit log's database, ready to be stored or
+    compared.
+    """
     alias = outbox_alias()
     return as_parameter(read_clock(alias), connections[alias])
 
@@ -226,7 +238,9 @@ def _tenants_with_log() -> list[str | None]:
 
 
 def install() -> None:
-    """Make pruning delete old entries, and record the actions of the encryption app."""
+    """Make pruning delete old audit log entries, and add the encryption app's actions to the audit
+    log.
+    """
     register_expired("audit_entries", _expired)
     action_starting.connect(_record_report)
 

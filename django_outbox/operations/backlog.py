@@ -44,7 +44,9 @@ _CAUSES: Final = 100
 
 
 def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
-    """Return a row for each consumer and publisher whose messages are stored as deliveries."""
+    """Return the backlog statistics of each consumer and publisher that has deliveries in the
+    database.
+    """
     if database_for(alias).vendor == "mongodb":
         return []
     kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
@@ -132,13 +134,14 @@ def _age(groups: Sequence[Group], now: datetime, alias: str) -> timedelta:
 
 # Brokers. Each process keeps one connection to each broker that has queues.
 
-#: Seconds to wait for the brokers. It is short because web pages and scrapes wait for it.
+#: Seconds to wait for the brokers to report their queue lengths. It is short because the dashboard
+#: and Prometheus scrapes wait for the answer.
 BROKER_TIMEOUT: Final = 2.0
 
 
 @dataclass(slots=True)
 class BrokerReadings:
-    """What the brokers reported about this service's queues."""
+    """The message and consumer counts that the brokers reported for this service's queues."""
 
     rows: list[FlowRow] = field(default_factory=list)
     dead_letters: dict[str, int | None] = field(default_factory=dict)
@@ -147,9 +150,12 @@ class BrokerReadings:
 
 
 def read_brokers(reported: Mapping[str, set[str]] | None = None) -> BrokerReadings:
-    """Ask all brokers at the same time. The figures of a broker that does not answer in time are None.
+    """Ask all brokers for the length of their queues, in parallel.
 
-    ``reported`` has the queues that consumer processes read, by transport. The settings may not list them.
+    The counts of a broker that does not answer in time are None.
+
+    ``reported`` maps each transport to the queues that consumer processes say they read. These are
+    included even if the settings do not list them.
     """
     readings = BrokerReadings()
     watched = list(_watched(reported or {}))
@@ -200,7 +206,7 @@ def _depths(
 
 
 class _Watched:
-    """Runs a monitor in a background thread, so that a broker that hangs delays nobody for long."""
+    """Reads a broker's queue lengths in a background thread, so that callers can limit their wait."""
 
     def __init__(self, name: str, monitor: QueueMonitor) -> None:
         self.name, self.monitor = name, monitor
@@ -208,7 +214,7 @@ class _Watched:
         self._lock = threading.Lock()
 
     def ask(self) -> Future[Sequence[QueueDepth]]:
-        """Start reading the queues, or join the reading that is in progress."""
+        """Return a future for the queue lengths. A new read starts only if none is in progress."""
         with self._lock:
             if self._answer is None or self._answer.done():
                 self._answer = Future()
@@ -218,7 +224,7 @@ class _Watched:
             return self._answer
 
     def close(self) -> None:
-        """Disconnect, as soon as the reading that is in progress has ended."""
+        """Close the connection to the broker as soon as the current read has finished."""
         if self._answer is not None:
             self._answer.add_done_callback(lambda _: self.monitor.close())
 
@@ -230,7 +236,8 @@ class _Watched:
 
 
 _lock = threading.Lock()
-#: The monitors by process id and name. A forked process must not use its parent's connections.
+#: The objects that read queue lengths, by process id and broker name. A forked process must not use
+#: its parent's connections.
 _monitors: dict[tuple[int, str], _Watched] = {}
 
 
@@ -257,7 +264,11 @@ def _watched(reported: Mapping[str, set[str]]) -> Iterator[_Watched]:
 
 
 def _name_of(broker: Broker) -> str:
-    """Return the alias of the broker's publisher. ``OUTBOX["TOPOLOGY"]`` uses the default one unless it has a URL."""
+    """Return the name under which the statistics list this broker.
+
+    It is the alias of its publisher. The broker of ``OUTBOX["TOPOLOGY"]`` is called ``TOPOLOGY`` if
+    that setting has its own URL, and ``default`` otherwise.
+    """
     topology = outbox_settings().topology
     has_url = isinstance(topology, Mapping) and "URL" in topology
     return broker.alias or ("TOPOLOGY" if has_url else "default")
@@ -275,7 +286,10 @@ def _monitor_of(broker: Broker, unlisted: Sequence[str]) -> QueueMonitor | None:
 
 @dataclass(slots=True)
 class _WithoutClient:
-    """The monitor of a broker whose client library is missing. All its figures are unknown."""
+    """A stand-in ``QueueMonitor`` for a broker whose client library is not installed.
+
+    Reading from it always raises ``BrokerUnavailable``.
+    """
 
     queues: list[QueueDepth]
     transport: str
@@ -288,7 +302,10 @@ class _WithoutClient:
 
 
 def _kept(name: str, new: QueueMonitor) -> _Watched:
-    """Return the monitor that this process already has for these queues, or else start to use the new one."""
+    """Return this process's cached monitor for the named broker, so that its connection is reused.
+
+    If there is none, or if the list of queues has changed, ``new`` is cached and used instead.
+    """
     key = os.getpid(), name
     with _lock:
         known = _monitors.get(key)
@@ -301,7 +318,9 @@ def _kept(name: str, new: QueueMonitor) -> _Watched:
 
 @atexit.register
 def close_monitors() -> None:
-    """Close this process's monitoring connections. They are opened again when next needed."""
+    """Close this process's connections for reading queue lengths. They are reopened when next
+    needed.
+    """
     with _lock:
         for key in [key for key in _monitors if key[0] == os.getpid()]:
             _monitors.pop(key).close()

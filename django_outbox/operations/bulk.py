@@ -21,20 +21,27 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, storable
 
-#: If the process that does a step is killed, the next step can start after this long.
+#: How long one request has the exclusive right to work on a bulk action. If its process is killed,
+#: the next request can continue after this time.
 LEASE: Final = timedelta(seconds=20)
 #: An action that nobody has continued for this long is cancelled, because its confirmation is out of date.
 ABANDONED_AFTER: Final = timedelta(days=1)
-#: The key of the plan that holds the filters. They may identify a person, so they are removed at the end.
+#: The key under which ``AuditEntry.plan`` stores a bulk action's filters. They may identify a
+#: person, so they are removed when the action ends.
 SELECTION: Final = "selection"
 
 
 class _LeaseLostError(Exception):
-    """The action was cancelled, or another request has taken it over."""
+    """Raised to end a request's work on a bulk action that was cancelled or taken over by another
+    request.
+    """
 
 
 class Step:
-    """The work of one request on a bulk action."""
+    """The part of a bulk action that one admin request carries out.
+
+    It has the action's stored state in ``plan``, a time limit, and a method that records progress.
+    """
 
     def __init__(self, entry: AuditEntry, seconds: float) -> None:
         self.plan: dict[str, Any] = entry.plan or {}
@@ -44,11 +51,13 @@ class Step:
 
     @property
     def seconds_left(self) -> float:
-        """Return for how long this step may still start new work."""
+        """Return the seconds during which this request may still start another chunk of work."""
         return max(self._ends - monotonic(), 0.0)
 
     def record(self, changed: int = 0, skipped: int = 0, **position: Any) -> None:
-        """Add to the counts, and store values in the plan, such as ``after``, the last id that is done.
+        """Record the bulk action's progress: add to its counts, and store ``position`` in its plan.
+
+        For example, ``after=42`` stores the id of the last row that was processed.
 
         If the action was cancelled or taken over, this raises an exception that ends the step. Call it in the
         transaction of the change, if there is one, so that the change commits only together with its record.
@@ -62,12 +71,19 @@ class Step:
         self.plan = plan
 
     def release(self, details: str) -> None:
-        """Let the next step start. ``details`` describes the problem that ended this step, if any."""
+        """End this request's lease on the bulk action, so that the next request can continue it.
+
+        ``details`` describes the problem that interrupted the work, if there was one.
+        """
         self._leased.update(busy_until=None, details=storable(details))
 
 
 def start(entry: AuditEntry, plan: dict[str, Any]) -> tuple[AuditEntry, bool]:
-    """Save a new bulk action. Return it and True, or the action that already has its key and False."""
+    """Save the audit log entry of a new bulk action, with ``plan`` as its initial state.
+
+    Return the entry and True. If an entry with the same ``key`` exists, because the form was posted
+    twice, return that entry and False.
+    """
     entry.plan = plan
     entry.started_at = entry.updated_at = now()
     try:
@@ -78,7 +94,10 @@ def start(entry: AuditEntry, plan: dict[str, Any]) -> tuple[AuditEntry, bool]:
 
 
 def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> bool:
-    """Do one step, and reload the entry. Return False if the action is over or another request is doing a step.
+    """Carry out the next part of a bulk action by calling ``work``, and reload the audit log entry.
+
+    Return False without calling ``work`` if the action has ended or another request is working on
+    it.
 
     ``work`` returns whether the action is complete. It can leave a remark for the audit log in the plan's
     ``note``. If it raises an exception, the action stays unfinished and can be continued.
@@ -120,7 +139,10 @@ def _work_on(entry: AuditEntry, work: Callable[[Step], bool], step: Step) -> Non
 
 
 def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
-    """End the action unless it has ended already, and reload the entry. Its changes are not undone."""
+    """Mark a bulk action as finished with this outcome, unless it has already ended.
+
+    The changes that it has made are not undone. The entry is reloaded from the database.
+    """
     plan = {name: value for name, value in (entry.plan or {}).items() if name != SELECTION}
     _unfinished(entry).update(
         outcome=outcome, details=storable(details), plan=plan, busy_until=None, updated_at=now()
@@ -129,7 +151,7 @@ def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
 
 
 def percent_done(entry: AuditEntry) -> int | None:
-    """Estimate the progress from the plan's ``total``, or else from its range of ids. None means unknown."""
+    """Return a bulk action's estimated progress as a percentage, or None if it is unknown."""
     if entry.outcome in (AuditOutcome.DONE, AuditOutcome.PARTIAL):
         return 100
     plan = entry.plan or {}
@@ -143,7 +165,10 @@ def percent_done(entry: AuditEntry) -> int | None:
 
 
 def find(key: UUID) -> AuditEntry | None:
-    """Return the bulk action with this key, if the active tenant may see it."""
+    """Return the audit log entry of the bulk action with this UUID.
+
+    Return None if there is none, or if it belongs to another tenant.
+    """
     entry = entries().filter(key=key).first()
     return entry if entry is not None and entry.plan else None
 

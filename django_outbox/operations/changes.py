@@ -24,7 +24,8 @@ CHUNK = 1_000
 #: The maximum number of characters of a discard reason that are stored in ``last_error``.
 REASON_LENGTH = 500
 
-#: A postponed message without an aggregate has no attempts. Unlike a scheduled message, it has been claimed.
+#: A filter for postponed messages that have no aggregate. Like scheduled messages, they have no
+#: attempts and are due later, but a relay has claimed them before.
 _POSTPONED = Q(~Q(leased_by=""), status=Status.PENDING, attempts=0, available_at__gt=DatabaseNow())
 
 #: The messages that an operation is applied to.
@@ -215,7 +216,7 @@ def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
         attempts=0,
         available_at=DatabaseNow(),
         published_at=None,
-        # cancel() and keys must be able to tell that this message has been sent before.
+        # cancel(), Replace and Unique must be able to tell that this message has been sent before.
         last_error=Case(
             When(last_error="", then=Value("replayed")),
             default=F("last_error"),
@@ -227,7 +228,7 @@ def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """The description of an operation, shared by the management commands and the admin."""
+    """A description of the requeue, discard or replay operation, for the commands and the admin."""
 
     name: str
     """The name that is used in the command and the permission, as in ``requeue_outboxmessage``."""
@@ -235,7 +236,8 @@ class Action:
     takes: Q
     """The condition for messages that the action changes, unless they are in flight."""
     statuses: tuple[Status, ...]
-    """The statuses that can be selected; the first is the default."""
+    """The message statuses that an operator can select for this action. The first is the default.
+    """
     is_for_tried: bool = False
     """Whether the action skips pending messages that were never tried."""
     keeps_reason: bool = False

@@ -1,4 +1,4 @@
-"""The dead deliveries of consumers and publishers, as a store of dead letters."""
+"""List, requeue and discard the dead deliveries of the database transport as dead letters."""
 
 from __future__ import annotations
 
@@ -34,15 +34,23 @@ from django_outbox.routing import pattern_regex
 
 @dataclass(frozen=True)
 class DeadDeliveries:
-    """Presents the dead deliveries of each destination as a queue, such as ``consumer:ledger``."""
+    """Gives the commands and the admin access to dead deliveries, as if they were in dead-letter
+    queues.
+
+    Each consumer or publisher has one such queue, with a name like ``consumer:ledger``.
+    """
 
     alias: str
     destinations: dict[str, int]
-    """The id of each destination, by the name of its queue."""
+    """The id of each ``Destination``, keyed by a queue name such as ``consumer:ledger``."""
 
     @classmethod
     def stored_in(cls, alias: str) -> DeadDeliveries:
-        """Return the store of this database. It has no queues if the database has no deliveries."""
+        """Return a ``DeadDeliveries`` for all consumers and publishers that are stored in this
+        database.
+
+        It has no queues if the database has no table of deliveries.
+        """
         if not has_deliveries(alias):
             return cls(alias, {})
         stored = Destination.objects.using(alias).filter(
@@ -51,7 +59,10 @@ class DeadDeliveries:
         return cls(alias, {queue_of(each): each.id for each in stored.order_by("kind", "name")})
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return all queues, or those with the given names. The prefix of a name may be left out."""
+        """Return the names of all queues of dead deliveries, or only of those in ``names``.
+
+        A name may be given in full, as in ``consumer:ledger``, or as ``ledger`` alone.
+        """
         return tuple(
             queue
             for queue in self.destinations
@@ -129,7 +140,7 @@ class DeadDeliveries:
         return sum(self.matching(queue, selection).count() for queue in self.destinations)
 
     def matching(self, queue: str, selection: Selection) -> DeliveryQuerySet:
-        """Apply the same filters as ``Selection.selects``."""
+        """Return the dead deliveries in this queue that match the selection's filters."""
         dead = Delivery.objects.using(self.alias).dead()
         rows = dead.filter(destination_id=self.destinations[queue])
         if selection.topics:
@@ -150,7 +161,9 @@ class DeadDeliveries:
 
 
 def queue_of(destination: Destination) -> str:
-    """Return the name under which the destination's dead letters are listed."""
+    """Return the queue name under which a destination's dead deliveries appear, such as
+    ``consumer:ledger``.
+    """
     return f"{destination.kind}:{destination.name}"
 
 

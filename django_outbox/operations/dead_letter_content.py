@@ -15,13 +15,16 @@ from django_outbox.models import StoredDeadLetter
 
 
 def encrypts() -> bool:
-    """Return whether the project has a keyring, without loading it."""
+    """Return whether dead letters are stored encrypted, which they are if a keyring is configured."""
     is_installed = apps.is_installed("django_outbox.encryption")
     return is_installed and DEFAULT in encryption_settings().providers
 
 
 def content_of(raw: RawLetter, fingerprint: str) -> dict[str, Any]:
-    """Return the value of ``StoredDeadLetter.content``. If it is encrypted, call ``verify_key()`` first."""
+    """Convert a dead letter from the broker's format to the value for ``StoredDeadLetter.content``.
+
+    The value is encrypted if the project has a keyring. In that case, call ``verify_key()`` first.
+    """
     __traceback_hide__ = True
     parts = [[name, None if value is None else b64encode(value).decode()] for name, value in raw]
     content = {"parts": parts}
@@ -29,7 +32,12 @@ def content_of(raw: RawLetter, fingerprint: str) -> dict[str, Any]:
 
 
 def raw_in(row: StoredDeadLetter) -> RawLetter:
-    """Return the bytes of a row that is still dead, or raise ``EncryptionError``."""
+    """Return the content of a stored dead letter in the broker's format, decrypted if necessary.
+
+    The row must still have the status ``dead``, because the content is removed afterwards.
+
+    :raises EncryptionError: If the content cannot be decrypted.
+    """
     __traceback_hide__ = True
     token = token_in(row.content)
     content: Any = json.loads(_binding(row.fingerprint).decrypt(token)) if token else row.content

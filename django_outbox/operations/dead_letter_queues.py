@@ -23,16 +23,18 @@ class DeadLetterQueue:
     broker: Broker
     store: DeadLetterStore
     name: str
-    """Its name on the broker."""
+    """The name of the dead-letter queue on its broker."""
 
     @property
     def key(self) -> str:
-        """Return the value of ``StoredDeadLetter.queue`` for this queue."""
+        """Return ``alias:name``, which identifies this queue in the column
+        ``StoredDeadLetter.queue``.
+        """
         return f"{self.broker.alias}:{self.name}"
 
 
 def keeps_in_table() -> bool:
-    """Return whether the settings ask for dead letters to be moved to the table."""
+    """Return whether dead letters are moved from the brokers to the database (``DEAD_LETTERS_IN``)."""
     return outbox_settings().consumers.dead_letters_in == "table"
 
 

@@ -1,4 +1,4 @@
-"""Add the dead letters in the table to the status, and let pruning delete the expired ones."""
+"""Include the dead letters stored in the database in the statistics, and prune the expired ones."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from django_outbox.operations.prune import register_expired
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.stats import Stats
 
-#: The maximum number of rows that are counted for one queue. Only an index is read.
+#: The maximum number of stored dead letters that are counted for one queue. Only an index is read.
 COUNTED: Final = 100_000
-#: The most frequent cause is taken from this many of the newest rows.
+#: The number of a queue's newest stored dead letters from which the most frequent cause is
+#: determined.
 _SAMPLE: Final = 200
 
 
 def install() -> None:
-    """Register the status extension and the retention. Called when the app is ready."""
+    """Register stored dead letters with the statistics and with pruning. This runs when the app is
+    ready.
+    """
     add_extension(StoredLettersStatus())
     for status in DeadLetterStatus:
         name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
@@ -33,10 +36,12 @@ def install() -> None:
 
 
 class StoredLettersStatus(StatusExtension):
-    """Counts a queue's dead letters in the table together with those that are still on the broker."""
+    """Adds the dead letters in the database to the counts of those that are still on the broker."""
 
     def extend(self, stats: Stats, database: str) -> Stats:
-        """Add the table's counts to ``dead_letters`` and to the rows of the queues."""
+        """Return a copy of the statistics whose dead-letter counts include those stored in the
+        database.
+        """
         if not stats.dead_letters and not keeps_in_table():
             return stats  # The project has no dead-letter queue.
         try:

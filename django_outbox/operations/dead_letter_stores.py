@@ -17,7 +17,9 @@ from django_outbox.publishers.registry import all_brokers
 
 
 class AllDeadLetters:
-    """Finds the store of each queue, for commands and the admin. Create one for each command or request.
+    """Gives the commands and the admin access to all dead letters, in the database and on brokers.
+
+    Create one for each command or request.
 
     :param needs_database: Read the database even if the settings create no deliveries. Without this, a project
         that uses only brokers can reach its dead letters while its database is down.
@@ -42,7 +44,10 @@ class AllDeadLetters:
         )
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return all queues or the named ones, those in the database first."""
+        """Return the names of all dead-letter queues, or of those that ``names`` refers to.
+
+        The queues that are stored in the database come first.
+        """
         if not names:
             return (*self._in_tables, *(self._brokers.queues() if self._brokers else ()))
         return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
@@ -66,7 +71,10 @@ class AllDeadLetters:
         return next((queue for queue, number in numbers.items() if number), "")
 
     def store_of(self, queue: str) -> SearchableStore:
-        """Return the store that has this queue, which must be one that ``queues()`` has returned."""
+        """Return the object that lists, requeues and discards this queue's dead letters.
+
+        ``queue`` must be one of the names that ``queues()`` has returned.
+        """
         store = self._in_tables.get(queue) or self._brokers
         if store is None:
             raise self._unknown(queue)

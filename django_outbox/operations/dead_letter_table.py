@@ -45,13 +45,19 @@ STEP: Final = 200
 
 
 class DeadLetterTable:
-    """Presents the rows of each dead-letter queue under that queue's name."""
+    """Gives access to the dead letters that were moved from brokers to the ``StoredDeadLetter``
+    table.
+
+    They are grouped by the dead-letter queue that they came from.
+    """
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
         self._configured = {}
         self._keys: dict[str, str] = {}
-        """The value of the column ``queue``, by the name that is shown."""
+        """Maps each queue name that users see to its value in the column
+        ``StoredDeadLetter.queue``.
+        """
         if not has_table(StoredDeadLetter, alias):
             return
         is_on, filled = keeps_in_table(), set(stored_queues(alias))
@@ -63,7 +69,12 @@ class DeadLetterTable:
             self._keys[key.removeprefix(":") + IN_TABLE] = key
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return all dead-letter queues, or those that have these names or belong to queues that have them."""
+        """Return the names of all dead-letter queues in the table, or of those that ``names``
+        refers to.
+
+        A name can be that of a dead-letter queue, or of the queue whose failed messages it
+        receives.
+        """
         return tuple(
             shown
             for shown in self._keys
@@ -112,9 +123,11 @@ class DeadLetterTable:
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
     ) -> Visit:
-        """Requeue or discard the matching dead letters after ``selection.after``, oldest first, in steps.
+        """Requeue or discard the queue's dead letters that match the selection, oldest first.
 
-        Rows that arrive meanwhile are left alone, so that messages which fail again end the action.
+        The rows are processed in chunks, starting after the id ``selection.after``. Rows that
+        arrive in the meantime are left alone. Otherwise, requeued messages that fail again could
+        keep the action running forever.
         """
         rows = StoredDeadLetter.objects.using(self.alias)
         newest = rows.order_by("-id").values_list("id", flat=True).first() or 0
@@ -141,7 +154,9 @@ class DeadLetterTable:
         return visit
 
     def matching(self, queue: str, selection: Selection) -> QuerySet[StoredDeadLetter]:
-        """Return the queue's rows that are still dead, with the same filters as ``Selection.selects``."""
+        """Return the queue's stored dead letters that match the selection and have the status
+        ``dead``.
+        """
         rows = _dead(self.alias).filter(queue=self._keys[queue])
         if selection.topics:
             topics = (Q(topic__regex=pattern_regex(each)) for each in selection.topics)
@@ -160,7 +175,11 @@ class DeadLetterTable:
         return rows
 
     def of_messages(self, ids: Collection[UUID]) -> list[tuple[str, StoredDeadLetter]]:
-        """Return the rows of these messages in every status, oldest first, each with its queue's shown name."""
+        """Return a (queue name, row) pair for each stored dead letter with one of these message
+        ids.
+
+        Requeued and discarded dead letters are included. The oldest comes first.
+        """
         if not self._keys:
             return []
         names = {key: shown for shown, key in self._keys.items()}
@@ -198,7 +217,11 @@ class DeadLetterTable:
         return replace(_letter(row), headers=whole.headers, body=whole.body, decode=whole.decode)
 
     def _requeue(self, step: QuerySet[StoredDeadLetter], send: SendBack, visit: Visit) -> None:
-        """Publish the rows, and mark those that the broker has confirmed. No lock is held while it waits."""
+        """Publish stored dead letters to their original queue, and mark the confirmed ones as
+        requeued.
+
+        No database lock is held during the wait for the broker.
+        """
         __traceback_hide__ = True
         rows: list[StoredDeadLetter] = []
         raws: list[RawLetter] = []
@@ -223,14 +246,20 @@ class DeadLetterTable:
 
 
 def stored_queues(alias: str) -> Iterator[str]:
-    """Yield each value of the column ``queue`` that has dead rows, with one index lookup for each."""
+    """Yield the ``alias:name`` of each queue that has dead letters in the table.
+
+    This needs one index lookup for each queue.
+    """
     keys, key = _dead(alias).order_by("queue").values_list("queue", flat=True), ""
     while key := keys.filter(queue__gt=key).first() or "":
         yield key
 
 
 def expired(status: DeadLetterStatus, alias: str) -> QuerySet[StoredDeadLetter] | None:
-    """Return the rows with this status that ``OUTBOX["RETENTION"]`` no longer keeps."""
+    """Return the stored dead letters with this status whose retention period has ended.
+
+    Return None if they are kept forever, or if the table does not exist.
+    """
     retention = outbox_settings().retention
     age: timedelta | None = {
         DeadLetterStatus.DEAD: retention.dead,

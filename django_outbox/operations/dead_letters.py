@@ -32,9 +32,10 @@ logger = logging.getLogger("django_outbox.operations.dead_letters")
 SHOWN: Final = 1_000
 #: How many dead letters of a broker's queue a web request reads to find or change one.
 REACH: Final = 2_000
-#: The number of dead letters on one page of a table.
+#: The number of dead letters on one page, for dead letters that are stored in the database.
 PAGE: Final = 100
-#: The maximum number of groups that are listed for one queue of a table.
+#: The maximum number of (topic, reason) groups that are listed for a queue that is stored in the
+#: database.
 GROUPS: Final = 50
 
 
@@ -55,7 +56,7 @@ class Group:
     reason: str
     number: int
     latest: datetime | None
-    """When the last of them was dead-lettered."""
+    """When the group's most recent message was dead-lettered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,10 +88,12 @@ class FoundLetters:
 
 
 class SearchableStore(Protocol):
-    """What the commands and the admin need from a place that holds dead letters, such as a table."""
+    """The interface for listing, requeueing and discarding dead letters, in a table or on a broker."""
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return all queues of this store, or those that belong to the given names."""
+        """Return the names of all dead-letter queues in this store, or of those that ``names``
+        refers to.
+        """
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
         """Return the number of dead letters in each queue, or None if it is unknown."""
@@ -116,10 +119,11 @@ class SearchableStore(Protocol):
 
 
 class BrokerQueues:
-    """Searches the dead-letter queues of brokers, by reading them from the start.
+    """Lists, requeues and discards dead letters on brokers, by reading each queue from its start.
 
-    :param suffix: Is added to the name of each queue.
-    :param reach: The most dead letters that are read to find an id or to apply an action. None reads all.
+    :param suffix: A text that is appended to the name of each queue, such as ``@broker``.
+    :param reach: The most dead letters that are read to find an id or to apply an action. None
+        reads all.
     """
 
     def __init__(

@@ -1,4 +1,6 @@
-"""Requeue the dead letters whose external calls an operator has resolved."""
+"""Requeue a dead-lettered message after an operator has recorded the outcome of its external
+request.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +21,21 @@ from django_outbox.operations.dead_letters import SearchableStore
 from django_outbox.operations.selection import Selection
 from django_outbox.tenants import current_tenant, scoped_id
 
-#: The most pairs of a dead letter and a tenant that are compared with the calls, for one queue.
+#: The maximum number of (dead letter, tenant) combinations that are tried in one queue to find the
+#: messages of external requests.
 _PAIRS: Final = 500_000
 
 
 def requeue_for(
     calls: Sequence[ExternalCall], reason: str = "", *, is_bounded: bool = True
 ) -> dict[str, Visit]:
-    """Requeue each call's message in the queues of the call's consumer, and return the counts by queue.
+    """Requeue the dead letters of the messages for which these external requests were made.
 
-    The same message is left alone in the dead-letter queues of other consumers. If a broker cannot be
-    reached, its queue's ``interruption`` says so. With ``is_bounded``, only the start of a broker's queue is read.
+    Return the counts for each queue. Only the queues of the consumer that made a request are
+    searched.
+
+    If a broker cannot be reached, the ``interruption`` of its queue's result says so. With
+    ``is_bounded``, only the start of a broker's queue is read.
     """
     stores = AllDeadLetters(needs_database=True, is_bounded=is_bounded)
     wanted: defaultdict[str, set[UUID]] = defaultdict(set)
@@ -74,7 +80,11 @@ def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
 
 
 def _message_ids(of_calls: set[UUID], store: SearchableStore, queue: str) -> Iterable[UUID]:
-    """Return the message ids of the calls. A tenant's call stores only a hash of the id and the tenant."""
+    """Return the ids of the messages in this queue that belong to the given external requests.
+
+    Without tenants, these are the ids in ``of_calls``. With tenants, a request stores only a hash
+    of the message id and the tenant, so the hash is computed for each dead letter and compared.
+    """
     hook = configured()
     if hook is None:
         return of_calls

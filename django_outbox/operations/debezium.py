@@ -18,7 +18,7 @@ from django_outbox.publishers.broker import Broker, BrokerUnavailable, Connector
 from django_outbox.publishers.registry import broker_of, publisher_class
 from django_outbox.routing import Kind, Routes, pattern_regex
 
-#: Column -> CloudEvents attributes.
+#: Maps each outbox column to the CloudEvents attributes that Debezium sends it as.
 _ATTRIBUTES = {
     "message_id": ("id",),
     "topic": ("type",),

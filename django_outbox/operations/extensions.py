@@ -1,4 +1,4 @@
-"""The hook through which another app adds figures, diagnoses and metrics to the outbox's status."""
+"""The hook through which another app adds statistics, problems and metrics to the outbox's status."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Gauge:
     """A Prometheus gauge whose values are read from the statistics."""
 
     name: str
-    """The name without the prefix ``django_outbox_``."""
+    """The metric's name, without the prefix ``django_outbox_``."""
     description: str
     labels: tuple[str, ...]
     values: Mapping[tuple[str, ...], float | None]
@@ -30,7 +30,10 @@ class StatusExtension:
     """
 
     def extend(self, stats: Stats, database: str) -> Stats:
-        """Return a copy of the statistics with more rows in ``flow`` or more values in ``extra``.
+        """Return a copy of the statistics that includes the app's own data.
+
+        Add a ``FlowRow`` to ``stats.flow`` for each of the app's destinations, and put any other
+        values into ``stats.extra``.
 
         This is the only method that should query the database. Use a fixed number of queries, each of which
         reads a limited number of rows.
@@ -38,7 +41,7 @@ class StatusExtension:
         return stats
 
     def diagnose(self, stats: Stats, limits: Limits) -> Iterable[Diagnosis]:
-        """Return the problems that the statistics show."""
+        """Return the problems that this extension detects in the statistics. The default is none."""
         return ()
 
     def gauges(self, stats: Stats) -> Iterable[Gauge]:
@@ -46,7 +49,10 @@ class StatusExtension:
         return ()
 
     def pauses(self, database: str) -> Iterable[Diagnosis]:
-        """Return what the app has paused in its own way, for the list of pauses."""
+        """Return a ``Diagnosis`` for each thing that the app has paused without a ``Pause`` row.
+
+        An example is a paused webhook endpoint. The lists of pauses include these entries.
+        """
         return ()
 
 
@@ -54,15 +60,15 @@ _extensions: dict[type[StatusExtension], StatusExtension] = {}
 
 
 def add_extension(extension: StatusExtension) -> None:
-    """Register an extension. It replaces an earlier one of the same class."""
+    """Register a ``StatusExtension``. It replaces an earlier instance of the same class."""
     _extensions[type(extension)] = extension
 
 
 def remove_extension(extension: StatusExtension) -> None:
-    """Unregister an extension."""
+    """Unregister a ``StatusExtension``, so that it no longer adds to the statistics."""
     _extensions.pop(type(extension), None)
 
 
 def extensions() -> tuple[StatusExtension, ...]:
-    """Return the registered extensions."""
+    """Return the ``StatusExtension`` objects that apps have registered."""
     return tuple(_extensions.values())

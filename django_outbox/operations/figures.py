@@ -1,4 +1,6 @@
-"""Counts, durations and missing processes, as the statistics of both the outbox and the consumers report them."""
+"""Helpers that the outbox's and the consumers' statistics share: capped counts and missing
+processes.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The statistics of everything after the relay: queues, consumers and the processes that run them.
+"""The statistics of queues, consumers and consumer processes.
 
-A figure that could not be measured is None, never zero.
+A value that could not be measured is None, never zero.
 """
 
 from __future__ import annotations
@@ -47,18 +47,24 @@ class ConsumerSeen:
 
     @property
     def state(self) -> str:
-        """Return ``running``, ``disconnected``, ``stopped`` or ``killed``."""
+        """Return the process's state: ``running``, ``disconnected``, ``stopped`` or ``killed``."""
         if self.is_alive:
             return "running" if self.is_connected else "disconnected"
         return "stopped" if self.has_stopped else "killed"
 
     @property
     def consumes(self) -> list[str]:
-        """Return the names of its queues, and of its consumers that read from the database."""
+        """Return what the process reads: the names of its broker queues and of its database
+        consumers.
+        """
         return sorted({each.queue or each.consumer for each in self.reports} - {""})
 
     def is_expected(self, now: datetime) -> bool:
-        """Return whether its queues should still have a consumer, even if the settings do not list them."""
+        """Return whether this process's queues should still be monitored.
+
+        They are, unless the process was shut down more than an hour ago. This matters for queues
+        that the settings do not list.
+        """
         return not self.has_stopped or self.seen_at > now - MISSED
 
     def as_json(self) -> dict[str, Any]:
@@ -76,7 +82,7 @@ class ConsumerSeen:
 
 
 def process_seen(row: Any) -> ConsumerSeen:
-    """Return the status in a ``ConsumerProcess`` that was loaded through ``with_is_alive()``."""
+    """Convert a ``ConsumerProcess`` row, loaded through ``with_is_alive()``, to a ``ConsumerSeen``."""
     connection = connections[row._state.db]
     return ConsumerSeen(
         row.name,
@@ -110,27 +116,37 @@ def consumer_processes(alias: str) -> tuple[ConsumerSeen, ...]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FlowRow:
-    """The figures of one queue, consumer or other destination."""
+    """The statistics of one queue, consumer or other destination: its backlog, rates and failures."""
 
     kind: str
     name: str
     transport: str = ""
-    """For example ``database``, ``rabbitmq``, ``kafka`` or ``celery``."""
+    """How the messages reach this destination, for example ``database``, ``rabbitmq`` or
+    ``celery``.
+    """
     queue: str = ""
-    """For a consumer of a broker's queue, the name of that queue, whose row has the backlog."""
+    """The broker queue that this consumer reads, or an empty string.
+
+    If it is set, the backlog is reported for that queue and not for the consumer.
+    """
     backlog: Count | None = None
-    """The messages that wait to be handled, not counting those that wait for a retry."""
+    """The number of messages that wait to be handled, without those that wait for a retry."""
     oldest: timedelta | None = None
     """How long the oldest message has waited. Brokers do not report it, so the consumers estimate it."""
     without_progress: timedelta | None = None
-    """How long no message has been finished, because handlers hang or fail, or because no process is running."""
+    """The time since a message was last finished here, if work seems to be stuck.
+
+    Possible causes are handlers that hang or fail, and no process running.
+    """
     retrying: Count | None = None
     dead: Count | None = None
     dead_letter_queue: str = ""
     dead_cause: str = ""
     """The most frequent ``Cause`` of the dead messages, if it is known."""
     attached: int | None = None
-    """The number of consumers that are connected."""
+    """The number of workers or processes that are connected to this queue or consumer, if it is
+    known.
+    """
     handled_per_minute: float | None = None
     failed_per_minute: float | None = None
     recently_failed: int = 0
@@ -141,15 +157,22 @@ class FlowRow:
     """The ``Cause`` of the most recent failure."""
     error: str = field(default="", repr=False)
     missing: tuple[ConsumerSeen, ...] = ()
-    """The processes that disappeared within the last hour and have not been replaced."""
+    """The consumer processes that died within the last hour and have not been replaced."""
     unknown: str = ""
     """Why the backlog could not be read, although the broker answered."""
     paused: str = ""
-    """Why this work is paused. Paused work is not reported as late."""
+    """Who paused this queue or consumer and why, or an empty string if it is not paused.
+
+    Paused work is not reported as late.
+    """
 
     @property
     def is_judged_by_progress(self) -> bool:
-        """Return whether ``without_progress`` says more about the wait than ``oldest`` does."""
+        """Return whether to show ``without_progress`` instead of ``oldest`` as the waiting time.
+
+        That is the case if no message has been finished for longer than the oldest message is known
+        to have waited.
+        """
         stuck_for = self.without_progress
         if stuck_for is None or (self.backlog == Count(0) and not self.attached):
             return False
@@ -188,10 +211,11 @@ _Reported: TypeAlias = list[tuple[ConsumerSeen, Report]]
 def with_reports(
     rows: Iterable[FlowRow], processes: Sequence[ConsumerSeen], now: datetime
 ) -> Iterator[FlowRow]:
-    """Add what the consumer processes report to the rows that were read from brokers and the database.
+    """Add the rates and failures from the consumer processes' heartbeats to the given statistics.
 
-    Each queue is followed by its consumers. A queue or consumer that only the processes know gets a row
-    whose backlog is unknown.
+    ``rows`` has the backlogs that were read from brokers and the database. In the result, each
+    queue is followed by its consumers. A queue or consumer that appears only in heartbeats gets a
+    row whose backlog is unknown.
     """
     reported: dict[tuple[str, str], _Reported] = defaultdict(list)
     for process in processes:
@@ -259,7 +283,10 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
 
 
 def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:
-    """Return how long a handler has been running while messages wait and no other handler has finished."""
+    """Return the seconds for which the handlers have been running without finishing any message.
+
+    Return 0 if no message is waiting.
+    """
     # Messages that a consumer has prefetched are not in the backlog. Only Celery tells whether it has any.
     may_have_prefetched = any(
         each.busy_for if each.transport == "celery" else each.transport == "rabbitmq"
@@ -276,7 +303,10 @@ def _per_minute(number: int, report: Report) -> float:
 
 
 def _estimated_wait(row: FlowRow, reports: Sequence[Report], per_minute: float) -> timedelta | None:
-    """Return how long messages wait in a broker's queue, judging by its consumers."""
+    """Estimate from the consumers' heartbeats how long messages wait in a broker's queue.
+
+    Return None if there is too little information.
+    """
     if waits := [each.wait for each in reports if each.wait is not None]:
         return timedelta(seconds=max(waits))
     if row.backlog is None:

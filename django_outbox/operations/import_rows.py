@@ -19,7 +19,7 @@ from django_outbox.exceptions import ImportStopped, RefusedMessage
 from django_outbox.logs import raised_at
 from django_outbox.producer import Event, enqueue_many
 
-#: Rows in one transaction.
+#: The number of rows that are imported in one transaction.
 _BATCH: Final = 500
 
 

@@ -1,4 +1,4 @@
-"""Show paused work as paused in the statistics of queues and consumers, and tell who ignores a pause."""
+"""Find the running processes that ignore a pause, and list the pauses of other apps."""
 
 from __future__ import annotations
 
@@ -27,6 +27,6 @@ def pause_warnings(stored: Pause) -> list[str]:
 
 
 def other_pauses() -> list[Diagnosis]:
-    """Return what other apps have paused in their own way, such as webhook endpoints."""
+    """Return a description of each thing that other apps have paused, such as a webhook endpoint."""
     alias = outbox_alias()
     return [found for each in extensions() for found in each.pauses(alias)]

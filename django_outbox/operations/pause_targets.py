@@ -25,7 +25,10 @@ from django_outbox.tenants import current_tenant
 
 
 def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
-    """Return the patterns of the topics that relays must hold back for this pause.
+    """Check that the target can be paused, and return the topic patterns that relays must not
+    publish.
+
+    The result is empty if workers apply the pause instead of relays, as they do for a queue.
 
     :raises PauseRefused: If the target is unknown or cannot be paused.
     """
@@ -47,7 +50,7 @@ def broker_queues() -> list[ConsumedQueue]:
 
 
 def _routes_of(pattern: str) -> list[Route]:
-    """Return the routes that the topics of this pattern can take."""
+    """Return the routes that at least one topic matching this pattern would use."""
     routes = outbox_settings().routes.routes
     found = []
     for position, route in enumerate(routes):
@@ -114,7 +117,11 @@ def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str,
 
 
 def _readers(consumers: Sequence[Consumer], reports: Sequence[Report]) -> dict[str, set[str]]:
-    """Return the names of the consumers of each queue, by the settings or else by the running processes."""
+    """Return the names of each queue's consumers, keyed by queue.
+
+    They come from the settings or, for a queue that the settings do not list, from the processes'
+    heartbeats.
+    """
     found = defaultdict[str, set[str]](set)
     for report in reports:
         if report.consumer and report.transport != "database":
@@ -126,7 +133,11 @@ def _readers(consumers: Sequence[Consumer], reports: Sequence[Report]) -> dict[s
 
 
 def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[str, ...]:
-    """Return the consumer's patterns that relays handle themselves. Pausing it holds back those topics."""
+    """Return the consumer's topic patterns that are routed to the local publisher.
+
+    For these topics the consumer runs inside the relay, so pausing the consumer means pausing the
+    topics. Raise ``PauseRefused`` if that would also stop another consumer or publisher.
+    """
     held = []
     for pattern in consumer.patterns:
         routes = [each for each in _routes_of(pattern) if may_subscribe(pattern, each.pattern)]

@@ -143,7 +143,9 @@ def active_pauses() -> list[Pause]:
 
 
 def older_relays(stored: Pause) -> list[str]:
-    """Return the names of the running relays that would have to obey this pause, but are too old to know it."""
+    """Return the names of the running relays that ignore this pause because their release is too
+    old.
+    """
     if not stored.topics:
         return []
     relays = RelayProcess.objects.using(stored._state.db).without("pauses")
@@ -151,7 +153,10 @@ def older_relays(stored: Pause) -> list[str]:
 
 
 def _with_aware_times(stored: Pause) -> Pause:
-    """Give the times a zone. Without ``USE_TZ``, Django would take the stored UTC for local time."""
+    """Make the pause's timestamps timezone-aware, and return the pause.
+
+    If ``USE_TZ`` is off, Django would otherwise mistake the stored UTC values for local time.
+    """
     connection = connections[stored._state.db or outbox_alias()]
     stored.paused_at = as_moment(stored.paused_at, connection)
     stored.ends_at = stored.ends_at and as_moment(stored.ends_at, connection)
@@ -159,7 +164,11 @@ def _with_aware_times(stored: Pause) -> Pause:
 
 
 def _end_pauses(pauses: PauseQuerySet) -> int:
-    """End these pauses, and return how many were active. Those of topics stay until a relay has cleaned up."""
+    """End these pauses now, and return how many of them were active.
+
+    The row of a pause that applies to topics is kept until a relay has made its messages due again.
+    Other ended pauses are deleted.
+    """
     ended = pauses.active().update(ends_at=DatabaseNow())
     Pause.objects.using(pauses.db).filter(topics="", ends_at__lte=DatabaseNow()).delete()
     return ended

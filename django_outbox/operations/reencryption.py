@@ -69,7 +69,10 @@ class _Row:
 
 
 class PayloadSource:
-    """The encrypted fields and index tags of messages, for the key management commands."""
+    """Lets the key management commands count, test and re-encrypt the encrypted fields of messages.
+
+    It also covers the messages' blind index tags.
+    """
 
     name = "django_outbox.outboxmessage.payload"
     columns: Sequence[tuple[type[Model], str]] = (
@@ -79,7 +82,9 @@ class PayloadSource:
     marker: str = WRAPPER
 
     def databases(self) -> Iterable[str]:
-        """Return the outbox's database, and every other one that has messages or task results."""
+        """Return the aliases of the outbox's database and of any other that has messages or task
+        results.
+        """
         home = outbox_alias()
         first = [home] if is_configured(home) and has_table(OutboxMessage, home) else []
         return dict.fromkeys([*first, *databases_with(OutboxMessage), *databases_with(TaskRun)])
@@ -136,7 +141,10 @@ class PayloadSource:
         return sum(not _is_current(row, task) for row in rows)
 
     def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the next batch."""
+        """Re-encrypt the next batch of messages, starting after the row id ``after``.
+
+        Return the counts, and the position at which the following batch starts.
+        """
         unfinished = _unfinished(task.using)
         batch, has_more = _batch(
             task.using, _candidates(task, unfinished), after or 0, task.limit, unfinished
@@ -249,7 +257,9 @@ def _rows(using: str, which: Q, unfinished: Q = _PENDING_OR_DEAD) -> Iterator[_R
 def _batch(
     using: str, which: Q, after: int, limit: int, unfinished: Q = _PENDING_OR_DEAD
 ) -> tuple[list[_Row], bool]:
-    """Return the next rows, and whether more may follow."""
+    """Return up to ``limit`` messages that match ``which``, after the id ``after``, and whether
+    more may follow.
+    """
     if not after and not has_table(OutboxMessage, using):
         return [], False  # This database has only the task results.
     marked = {each.topic for each in all_event_types() if each.has_personal or each.index_by}

@@ -72,7 +72,9 @@ def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:
 
 
 def _patterns_in_database(name: str) -> Sequence[str]:
-    """Return the consumer's patterns if it receives messages through the database, and otherwise none."""
+    """Return the consumer's topic patterns if it uses the database transport, or else an empty
+    tuple.
+    """
     if is_registered(name):
         return next((each.patterns for each in routed_consumers() if each.name == name), ())
     if not database_publishers() or not has_deliveries(outbox_alias()):

@@ -18,7 +18,10 @@ class Requeued:
     in_flight: int = 0
     """The number of messages skipped because a relay is publishing them."""
     not_failed: int = 0
-    """The number of messages skipped because they were never attempted, published or discarded."""
+    """The number of messages skipped because they have not failed.
+
+    They are already published, are discarded, or are still waiting for their first attempt.
+    """
 
 
 def requeue(

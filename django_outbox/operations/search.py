@@ -25,8 +25,8 @@ from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 ROWS_PER_QUERY = 100_000
 #: An index range with at most this many rows is read in a single query.
 AT_ONCE = 300_000
-#: The binary search for a timestamp stops at a range of NEAR rows. _AROUND is the safety margin
-#: that is added to the timestamp.
+#: NEAR is the size of the id range at which the binary search for a timestamp stops. _AROUND is the
+#: safety margin that is added to the timestamp.
 NEAR = 1_000
 _AROUND = timedelta(hours=1)
 #: The number of leading characters of an error that a search returns for each match.
@@ -77,7 +77,7 @@ class IndexRows:
 
 
 class _CappedQuery(NamedTuple):
-    """The rows that one query reads."""
+    """The limited set of rows that one query of a search scans."""
 
     parts: Sequence[QuerySet[Any, Any]] = ()
     """The index ranges to read. If this is empty, the table rows within ``bounds`` are read."""
@@ -88,7 +88,11 @@ class _CappedQuery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """A lazy search for messages, which holds only one query's result in memory at a time."""
+    """A search for messages that runs as a series of queries, each of which scans a limited number
+    of rows.
+
+    Only one query's result is in memory at a time.
+    """
 
     wanted: OutboxMessageQuerySet
     sources: Sequence[IndexRows] = ()

@@ -35,7 +35,7 @@ class FoundMessages:
     """The result of a search with a time limit."""
 
     selection: Selection
-    """The selection that was searched."""
+    """The filters with which the search was run. They may have been narrowed to a range of ids."""
     matches: list[Match]
     looked_to: int | None
     """The id of the last row that was scanned, or None if the search scanned all rows."""
@@ -220,7 +220,7 @@ class Selection:
 
     @classmethod
     def from_json(cls, values: dict[str, Any]) -> Selection:
-        """Return the selection that ``as_json()`` has described."""
+        """Rebuild a ``Selection`` from the dictionary that ``as_json()`` returned."""
         readers: dict[str, Callable[[Any], Any]] = {
             "statuses": lambda names: frozenset(map(Status, names)),
             "state": MessageState,
@@ -261,8 +261,9 @@ class Selection:
         statuses = self.statuses or ({self.state.status} if self.state else set(Status))
         names = [name for name in ("aggregate_id", "correlation_id") if getattr(self, name)]
         if names:
-            # Aggregates and correlation ids are indexed once a message is settled. Excluding empty ones is
-            # redundant, but it is the condition of the partial index.
+            # Aggregate ids and correlation ids are indexed only for messages that are no longer
+            # pending. Excluding empty ones is redundant, but it is the condition of the partial
+            # index.
             settled = messages.exclude(status=Status.PENDING)
             for name in names:
                 settled = settled.filter(**{name: getattr(self, name)}).exclude(**{name: ""})

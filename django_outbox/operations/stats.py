@@ -46,7 +46,8 @@ def count_messages(
 ) -> tuple[datetime, datetime | None, dict[str, Count]]:
     """Return the database's time, the oldest due time and the message counts by state.
 
-    ``has_pauses`` keeps the counts of other states from reading through a large number of paused messages.
+    Pass ``has_pauses=True`` if a topic is paused. The queries for other states then skip the paused
+    messages, of which there may be many.
     """
     # Order each query by its index. With a LIMIT but no ordering, the database might start scanning
     # in a part of the table that has no matching rows.
@@ -93,7 +94,12 @@ def count_messages(
 
 
 def _due_since(due: OutboxMessageQuerySet) -> datetime | None:
-    """Return when the first of these messages became due. A requeue backdates the column to keep the order."""
+    """Return the earliest time at which one of these messages became due, or None if there are
+    none.
+
+    For a requeued message this is the time of the requeue, because its ``available_at`` was
+    backdated to keep its place in the order.
+    """
     connection = connections[due.db]
     times = due.values_list("available_at", "requeued_at")[:SAMPLE]
     return min(
@@ -174,7 +180,8 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
 
 # Throughput and latency, from the last published messages.
 
-#: The number of most recently published messages that are used to compute the latency.
+#: The number of messages that are sampled, for example the most recently published ones to compute
+#: the latency.
 SAMPLE = 1_000
 #: The maximum number of messages counted for the rate if the sample covers less than a minute.
 MOST_PUBLISHED = 100_000
@@ -251,7 +258,7 @@ def _per_minute(
 
 # The number of messages published in each recent minute, for the dashboard's chart.
 
-#: The minutes that the chart shows, the present one included.
+#: The number of minutes that the dashboard's chart shows, including the current one.
 MINUTES = 30
 
 
@@ -321,11 +328,14 @@ class RelaySeen:
     probes: Mapping[str, str] = field(default_factory=dict)
     """For each publisher whose broker the relay has checked, an empty string if it answered, or the reason."""
     features: tuple[str, ...] = ()
-    """What the relay's code can do that older code cannot, such as "deliveries"."""
+    """The features that the relay reports and that older releases lack, such as ``"deliveries"``.
+    """
 
     @property
     def state(self) -> str:
-        """Return ``running``, ``stopped`` or ``killed``."""
+        """Return the relay's state: ``running``, ``stopped``, or ``killed`` if it vanished without
+        shutting down.
+        """
         return "running" if self.is_alive else "stopped" if self.has_stopped else "killed"
 
 
@@ -340,7 +350,7 @@ class OpenCalls:
 
 @dataclass(frozen=True, slots=True)
 class PauseSeen:
-    """A pause that is in force."""
+    """An active pause of a topic, a consumer or a queue, as the statistics report it."""
 
     kind: str
     name: str
@@ -349,13 +359,16 @@ class PauseSeen:
     paused_at: datetime
     ends_at: datetime | None
     topics: tuple[str, ...] = ()
-    """The patterns of the topics that the relays hold back for it."""
+    """The topic patterns that relays do not publish because of this pause."""
     queues: tuple[str, ...] = ()
-    """The brokers' queues that it stops. Only ``collect_status()`` fills this."""
+    """The broker queues that are not read because this consumer is paused.
+
+    Only ``collect_status()`` fills this in.
+    """
 
     @property
     def note(self) -> str:
-        """Return who paused this, and why."""
+        """Return who paused the work and why, in the form ``name: reason``."""
         return f"{self.paused_by}: {self.reason}"
 
     def as_json(self) -> dict[str, Any]:
@@ -382,7 +395,9 @@ class Stats:
     oldest_due: timedelta | None
     """How long the oldest due message has been due, or None if no message is due."""
     published_per_minute: float | None
-    """The rate over the last minute, or None if messages are deleted as soon as they are published.
+    """The number of messages published in the last minute.
+
+    It is None if messages are deleted as soon as they are published.
     """
     latency: Latency | None
     """The latency of recently published messages, or None if there are none."""
@@ -391,7 +406,7 @@ class Stats:
     relays: tuple[RelaySeen, ...]
     """The relays that were seen within the last day, with the most recently seen first."""
     calls: OpenCalls
-    """The unresolved calls of this project's consumers."""
+    """A summary of the external requests of ``once_outside`` whose outcome is unknown."""
     oldest_blocked_by: int | None = None
     """The primary key of the failed message that blocks the oldest due message, if there is one."""
     pauses: tuple[PauseSeen, ...] = field(default=(), kw_only=True)
@@ -405,9 +420,9 @@ class Stats:
     consumers: tuple[ConsumerSeen, ...] = ()
     """The consumer processes that were seen within the last day, with the most recently seen first."""
     flow: tuple[FlowRow, ...] = ()
-    """The figures of each queue, consumer and other destination."""
+    """The backlog, rates and failures of each queue, consumer and other destination."""
     extra: Mapping[str, Any] = field(default_factory=dict)
-    """Values that extensions have added, each under a key of its own."""
+    """Values that ``StatusExtension`` objects have added, each under a key of its own."""
 
     def pause_of(self, kind: str, name: str) -> PauseSeen | None:
         """Return the pause that stops this queue or consumer, or None if it is not paused."""
@@ -551,7 +566,10 @@ def _pauses(alias: str) -> tuple[PauseSeen, ...]:
 def _count_as_paused(
     messages: OutboxMessageQuerySet, topics: TopicSelection, counts: dict[str, Count]
 ) -> datetime | None:
-    """Correct the counts for the paused messages that no relay has set aside yet, among the first due ones.
+    """Move paused messages from the counts ``ready`` and ``retrying`` to the count ``paused``.
+
+    This is needed for messages whose due time no relay has shifted yet. Only the first due messages
+    are inspected. Return the time at which the oldest message that is not paused became due.
 
     Return when the oldest of the other messages became due.
     """

@@ -1,4 +1,4 @@
-"""Collect the statistics of the whole flow, from the outbox through the relays to queues and consumers."""
+"""Collect all statistics: those of the outbox and its relays, and those of queues and consumers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def collect_status(*, database: str | None = None) -> Stats:
 
 
 def _with_queues(pause: PauseSeen) -> PauseSeen:
-    """Add the queues that a paused consumer reads, because its pause stops them."""
+    """Return the pause with the broker queues that it stops, if it is the pause of a consumer."""
     if pause.kind != PauseKind.CONSUMER:
         return pause
     try:

@@ -1,4 +1,4 @@
-"""Compare the stored consumers with the code, and remove those that an operator no longer wants."""
+"""Compare the consumers stored for the database transport with the code, and remove obsolete ones."""
 
 from __future__ import annotations
 
@@ -28,13 +28,19 @@ class RemovalRefused(OutboxError):
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A stored consumer or publisher, compared with this process's code and settings."""
+    """A consumer or publisher from the ``Destination`` table, and whether the project still uses
+    it.
+    """
 
     destination: Destination
     is_in_use: bool
-    """Whether the code declares the consumer on a route to the database, or a route names the publisher."""
+    """Whether the project still uses the destination.
+
+    A consumer must be declared in code and use the database transport. A publisher must be named in
+    a route.
+    """
     undeclared_patterns: tuple[str, ...]
-    """The stored patterns that the code does not declare."""
+    """The topic patterns that are stored in the database but that the code no longer declares."""
 
     @property
     def deliveries(self) -> DeliveryQuerySet:
@@ -45,7 +51,9 @@ class Stored:
 
 
 def stored_destinations(using: str | None = None) -> list[Stored]:
-    """Return the stored consumers, and the publishers that deliveries are forwarded to."""
+    """Return each consumer and publisher in the ``Destination`` table, and whether it is still in
+    use.
+    """
     alias = using or outbox_alias()
     if not has_deliveries(alias):
         return []
@@ -65,7 +73,10 @@ def compared(destination: Destination) -> Stored:
 
 
 def older_relays(using: str | None = None) -> list[str]:
-    """Return the names of the running relays that know no deliveries, if the settings use deliveries."""
+    """Return the names of the running relays whose release is too old to create deliveries.
+
+    The list is empty if the settings do not need deliveries.
+    """
     if not uses_deliveries(outbox_settings()):
         return []
     older = RelayProcess.objects.using(using or outbox_alias()).without("deliveries")
@@ -73,7 +84,9 @@ def older_relays(using: str | None = None) -> list[str]:
 
 
 def check_pattern_removal(stored: Stored, patterns: Sequence[str]) -> None:
-    """Raise ``RemovalRefused`` unless ``remove_patterns`` would remove these patterns."""
+    """Raise ``RemovalRefused`` if one of the patterns is not stored, or if the code still declares
+    it.
+    """
     name, known = stored.destination.name, stored.destination.patterns
     for pattern in patterns:
         if pattern not in known:
@@ -106,7 +119,11 @@ def remove_patterns(stored: Stored, patterns: Sequence[str]) -> None:
 
 
 def check_removal(stored: Stored, *, with_deliveries: bool) -> None:
-    """Raise ``RemovalRefused`` unless ``remove`` would remove the consumer or publisher."""
+    """Raise ``RemovalRefused`` if the consumer or publisher must not be removed.
+
+    That is the case if it is still in use. Unless ``with_deliveries`` is true, it is also the case
+    if it has pending, blocked or dead deliveries.
+    """
     destination = stored.destination
     if stored.is_in_use:
         raise RemovalRefused(
@@ -128,7 +145,8 @@ def remove(
     with_deliveries: bool = False,
     progress: Callable[[int], object] = lambda deleted: None,
 ) -> int:
-    """Delete a stored consumer or publisher with all its deliveries, and return their number.
+    """Delete a stored consumer or publisher and its deliveries, and return the number of
+    deliveries.
 
     Each chunk of deliveries commits by itself. If the call is interrupted, repeat it. The messages and the
     inbox are not changed.
@@ -150,7 +168,8 @@ def remove(
 
     def delete_the_rest() -> int:
         with database.transaction():
-            # The fan-out takes this lock too, and creates nothing for a destination that is gone.
+            # A relay takes this lock too when it creates deliveries, and creates none for a deleted
+            # destination.
             rows = Destination.objects.using(database.alias).filter(pk=stored.destination.pk)
             list(rows.select_for_update())
             check_removal(stored, with_deliveries=with_deliveries)

@@ -15,7 +15,9 @@ from django_outbox.operations.stats import OpenCalls, Stats
 
 
 def gauges(stats: Stats) -> Iterator[Gauge]:
-    """Yield all gauges. A figure that is unknown has the value None, and is not exported."""
+    """Yield every gauge with its values from ``stats``. An unknown value is None, and is not
+    exported.
+    """
     yield from _of_outbox(stats, outbox_settings().publishers)
     yield from _of_flow(stats)
     yield _problems(diagnose(stats))
@@ -24,7 +26,11 @@ def gauges(stats: Stats) -> Iterator[Gauge]:
 
 
 def described() -> Iterator[Gauge]:
-    """Yield the package's own gauges for their names. This reads neither the settings nor the database."""
+    """Yield this package's gauges with placeholder values, so that a registry can learn their
+    names.
+
+    This reads neither the settings nor the database.
+    """
     empty = Stats(datetime.now(UTC), {}, None, None, None, (), (), OpenCalls(Count(0), None))
     yield from _of_outbox(empty, ())
     yield from _of_flow(empty)

@@ -1,4 +1,4 @@
-"""Decide what is wrong, for the dashboard, ``outbox_stats``, the health view, the checks and the metrics.
+"""Detect problems in the statistics, for the dashboard, commands, health checks and metrics.
 
 These front ends only filter and render the result of ``diagnose()``. To detect another problem, write one
 function and add it to ``CONDITIONS``. Other apps use a ``StatusExtension``.

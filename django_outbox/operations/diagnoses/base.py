@@ -1,4 +1,4 @@
-"""The values that describe a problem."""
+"""The classes that describe a detected problem: its urgency, its texts and its admin link."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ class Level(StrEnum):
     ERROR = auto()
     """Messages are not delivered until somebody acts."""
     WARNING = auto()
-    """Somebody should look, but the problem may pass by itself."""
+    """Somebody should investigate, but the problem may go away by itself."""
     INFO = auto()
     """Nothing is wrong, but an operator should know, for example that work is paused."""
 
 
 @dataclass(frozen=True, slots=True)
 class Button:
-    """The admin page on which an operator can act on a diagnosis."""
+    """A link from a problem on the dashboard to the admin page on which an operator can fix it."""
 
     label: str
     model: str = "django_outbox.outboxmessage"
@@ -35,24 +35,29 @@ class Button:
     args: tuple[Any, ...] = ()
     query: Mapping[str, str] = field(default_factory=dict)
     selection: Selection | None = None
-    """The messages to list. It replaces ``query``."""
+    """If this is set, the button opens the list of these messages, and ``query`` is ignored."""
 
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """One problem, with what to do about it."""
+    """One detected problem, such as a broker that is down, with advice on how to fix it."""
 
     code: str
-    """The kind of problem. Programs and alert rules depend on it, so it never changes."""
+    """A stable code for the kind of problem, such as ``no_relay``. Programs and alert rules rely on
+    it.
+    """
     level: Level
     subject: str
     """The publisher, queue or consumer that has the problem, or an empty string for the whole outbox."""
     summary: str
-    """One sentence. The health view is public, so it must not name a host, a message or an error."""
+    """One sentence that describes the problem.
+
+    The health view is public, so the sentence must not name a host, a message or an error.
+    """
     advice: str = ""
     button: Button | None = None
     details: str = ""
-    """The hosts and errors that ``summary`` leaves out."""
+    """Further information that is not public, such as host names and error texts."""
 
     def as_json(self) -> dict[str, str]:
         """Return the diagnosis, without its button, as a JSON-serialisable dictionary."""
@@ -62,10 +67,12 @@ class Diagnosis:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The thresholds above which a figure is a problem."""
+    """The thresholds above which a waiting time or a number of dead messages is reported as a
+    problem.
+    """
 
     age: timedelta
-    """How long a message may wait."""
+    """How long a due message may wait before that is reported as an error."""
     lag: timedelta
     """How long a message may wait for its consumer before that is worth a warning."""
     dead: int | None

@@ -1,4 +1,4 @@
-"""The problems of queues, consumers and consumer processes."""
+"""Detect problems of queues, consumers and consumer processes in the statistics."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ _WARNING_RATIO, _ERROR_RATIO = 0.1, 0.5
 
 
 def _with_backlog(stats: Stats) -> Iterator[FlowRow]:
-    """Yield the rows that have a backlog of their own and are not paused."""
+    """Yield the statistics of the queues, consumers and publishers that can fall behind.
+
+    Paused ones are left out. So are the consumers of a broker's queue, whose backlog belongs to the
+    queue.
+    """
     kinds = (QUEUE, CONSUMER, PUBLISHER)
     return (row for row in stats.flow if row.kind in kinds and not row.queue and not row.paused)
 
@@ -110,7 +114,7 @@ def consumer_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each consumer that lacks a key or whose attempts often fail."""
+    """Report each consumer that lacks an encryption key, or whose attempts often fail."""
     queues = {row.name: row for row in stats.flow if row.kind == QUEUE}
     reported: set[str] = set()
     # A queue is reported only for failures that belong to none of its consumers, such as malformed messages.
@@ -141,7 +145,9 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue or consumer that is served, but whose messages wait too long."""
+    """Report each queue or consumer whose messages wait too long, although a process is consuming
+    it.
+    """
     none = timedelta(0)
     for row in _with_backlog(stats):
         if row.attached == 0:
@@ -170,7 +176,7 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue whose state the broker does not tell."""
+    """Report each queue whose length the broker refuses to report or cannot report."""
     for row in stats.flow:
         if row.unknown:
             yield Diagnosis(

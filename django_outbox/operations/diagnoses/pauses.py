@@ -1,4 +1,4 @@
-"""What operators have paused, and the processes that ignore it."""
+"""Report active pauses, and detect processes that ignore them."""
 
 from __future__ import annotations
 

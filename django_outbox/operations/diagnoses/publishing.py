@@ -1,4 +1,4 @@
-"""The problems of the outbox, the relays and the brokers."""
+"""Detect problems of the outbox, the relays and the brokers in the statistics."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def relay_too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def last_seen(name: str, time: str) -> str:
-    """Return a sentence about a process that has disappeared."""
+    """Return a sentence that says when the named process was last seen."""
     return _("%(name)s was last seen at %(time)s.") % {"name": name, "time": time}
 
 
@@ -227,7 +227,10 @@ def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report messages that are blocked while others have failed. Waiting for one in flight is normal."""
+    """Report messages that wait for an earlier one of their aggregate, if any message has failed.
+
+    Without a failure, such a wait is short and normal.
+    """
     count = stats.counts[MessageState.BLOCKED]
     failed = stats.counts[MessageState.RETRYING].number or stats.counts[MessageState.DEAD].number
     if count.number and failed:
