@@ -50,6 +50,7 @@ class OutboxConfig(AppConfig):
                 DeadLetterSource,
                 OutcomeSource,
                 ResponseSource,
+                TracebackSource,
             )
             from django_outbox.operations.reencryption import PayloadSource
 
@@ -57,4 +58,5 @@ class OutboxConfig(AppConfig):
             register_source(ResponseSource())
             register_source(OutcomeSource())
             register_source(DeadLetterSource())
+            register_source(TracebackSource())
             erasure.install()

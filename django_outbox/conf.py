@@ -548,6 +548,7 @@ def _retention(reader: SettingsReader) -> Retention:
         dead=reader.read("dead", _kept_for, default.dead),
         processed=reader.read("processed", _kept_for, default.processed),
         audit=reader.read("audit", _kept_for, default.audit),
+        failures=reader.read("failures", _kept_for, default.failures),
     )
     reader.find_unknown()
     return retention

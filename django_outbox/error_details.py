@@ -1,6 +1,7 @@
 """Describe an exception for logs, ``last_error``, task results and command output.
 
 The message of an exception can contain personal data, so it is included only if ``shows_details()``.
+Only ``full_traceback()`` always includes it, for callers that encrypt the text.
 Nothing that this module returns may be put into the headers of a broker's message.
 """
 
@@ -20,6 +21,8 @@ from django_outbox.text import printable, shortened
 _MAX_MESSAGE: Final = 4000
 #: Exceptions of a chain or a group that a traceback shows.
 _MAX_EXCEPTIONS: Final = 20
+#: Bytes of a traceback that ``full_traceback()`` returns.
+MAX_TRACEBACK: Final = 12_000
 _HEADING: Final = "Traceback (most recent call last):"
 
 
@@ -34,8 +37,10 @@ def shows_details() -> bool:
 
 def error_message(error: BaseException) -> str:
     """Return the exception's message as one line, or an empty string if details are hidden."""
-    if not shows_details():
-        return ""
+    return _message(error) if shows_details() else ""
+
+
+def _message(error: BaseException) -> str:
     try:
         message = str(error)
     except Exception:  # a broken __str__ must not hide the failure that is being reported
@@ -51,15 +56,29 @@ def error_summary(error: BaseException) -> str:
 def error_traceback(error: BaseException) -> str:
     """Return the traceback. If details are shown, it includes messages, notes, causes and groups."""
     if not shows_details():
-        return "\n".join(_own_lines(error))
+        return "\n".join(_own_lines(error, class_name(error)))
     return "\n".join(_chained_lines(error, set()))
 
 
-def _own_lines(error: BaseException) -> Iterator[str]:
+def full_traceback(error: BaseException) -> str:
+    """Return the traceback with all messages, whatever the settings say. It can contain personal data.
+
+    Of a long traceback, the beginning and the end are kept, which have the first cause and the last error.
+    """
+    __traceback_hide__ = True
+    text = "\n".join(_chained_lines(error, set())).replace("\0", "\\u0000")
+    data = text.encode(errors="backslashreplace")
+    if len(data) > MAX_TRACEBACK:
+        head = MAX_TRACEBACK // 3
+        data = data[:head] + b"\n[...]\n" + data[head + 7 - MAX_TRACEBACK :]
+    return data.decode(errors="ignore")
+
+
+def _own_lines(error: BaseException, summary: str) -> Iterator[str]:
     if error.__traceback__ is not None:
         yield _HEADING
         yield from where_raised(error).split("\n")
-    yield error_summary(error)
+    yield summary
 
 
 def _chained_lines(error: BaseException, seen: set[int]) -> Iterator[str]:
@@ -73,7 +92,7 @@ def _chained_lines(error: BaseException, seen: set[int]) -> Iterator[str]:
     elif error.__context__ is not None and not error.__suppress_context__:
         yield from _chained_lines(error.__context__, seen)
         yield "During handling of the above exception, another exception occurred:"
-    yield from _own_lines(error)
+    yield from _own_lines(error, ": ".join(filter(None, (class_name(error), _message(error)))))
     yield from (f"  {printable(str(note))}" for note in getattr(error, "__notes__", ()))
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:

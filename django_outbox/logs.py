@@ -81,15 +81,20 @@ def where_raised(error: BaseException) -> str:
     return "".join(traceback.format_tb(error.__traceback__)).rstrip()
 
 
-def raised_at(error: BaseException) -> str:
+def raised_at(error: BaseException, parts: int = 1) -> str:
     """Return the innermost line of project code in the traceback, such as ``handlers.py:42``.
 
     Project code is preferred because one line in a library raises errors for many callers. If the
     traceback has no project code, return the line that raised the exception.
+
+    ``parts``: how many of the last parts of the file's path are included.
     """
     places = [(f.f_code.co_filename, line) for f, line in traceback.walk_tb(error.__traceback__)]
     own = [place for place in places if not place[0].startswith(_INSTALLED)]
-    return "".join(f"{PurePath(name).name}:{line}" for name, line in (own or places)[-1:])
+    return "".join(
+        f"{PurePath(*PurePath(name).parts[-parts:]).as_posix()}:{line}"
+        for name, line in (own or places)[-1:]
+    )
 
 
 def forget_frames(error: BaseException | None) -> None:

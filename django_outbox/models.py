@@ -38,6 +38,7 @@ __all__ = [
     "Destination",
     "DestinationKind",
     "ExternalCall",
+    "FailureOutcome",
     "MessageKey",
     "OutboxMessage",
     "OutboxMessageQuerySet",
@@ -49,6 +50,7 @@ __all__ = [
     "RelayProcessQuerySet",
     "Status",
     "StoredDeadLetter",
+    "StoredFailure",
     "StoredResponse",
     "TaskRun",
 ]
@@ -771,6 +773,51 @@ class StoredResponse(models.Model):
 
     def __str__(self) -> str:
         return f"{self.method} {self.status_code or '…'}"
+
+
+# The failures of handlers. See consumers/failures.py.
+
+
+class FailureOutcome(models.TextChoices):
+    """What a worker decided to do with a message after a failed attempt."""
+
+    RETRYING = "retrying", _("retrying")
+    POSTPONED = "postponed", _("postponed")
+    DEAD = "dead", _("dead")
+
+
+class StoredFailure(models.Model):
+    """The latest failed attempt of one consumer for one message. It is stored beside the inbox."""
+
+    id = models.BigAutoField(primary_key=True)
+    # If tenants share the table, this is derived from the message's id and the tenant.
+    message_id = models.UUIDField(_("message id"))
+    consumer = ExactCharField(_("consumer"), max_length=100, blank=True)
+    attempt = models.IntegerField(_("attempt"))
+    failed_at = models.DateTimeField(_("failed at"), db_index=True)
+    # It is empty if a relay made the attempt, because the outbox row then has the outcome.
+    outcome = models.CharField(_("outcome"), max_length=10, choices=FailureOutcome, blank=True)
+    delay = models.FloatField(_("seconds until the next attempt"), null=True, blank=True)
+    reason = UnicodeTextField(_("reason"), blank=True)
+    cause = models.CharField(_("cause"), max_length=CAUSE_LENGTH, blank=True)
+    exception = UnicodeTextField(_("exception"), blank=True)
+    location = UnicodeTextField(_("file and line"), blank=True)
+    # {"$encrypted": <JWE>}, or {"text": …} in a project that has no keyring and shows error details.
+    traceback = models.JSONField(_("traceback"), null=True, blank=True)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        default_permissions = ()
+        verbose_name = _("stored failure")
+        verbose_name_plural = _("stored failures")
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_failure_once", fields=["message_id", "consumer"]
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.consumer} {self.message_id}"
 
 
 # The results of Django tasks.

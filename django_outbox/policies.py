@@ -50,6 +50,7 @@ class Retention:
     dead: timedelta | None = None
     processed: timedelta | None = timedelta(days=7)
     audit: timedelta | None = timedelta(days=365)
+    failures: timedelta | None = timedelta(days=30)
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,7 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
 from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
+from django_outbox.admin.story import failures_of_letters
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.consumers.dead_letters import Decision
 from django_outbox.databases import outbox_alias
@@ -185,7 +186,11 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             if letter_id:
                 pages = [(each, content(each, _masked)) for each in found.letters]
                 context["has_personal"] = any(MASK in text for _letter, text in pages)
-                context["can_reveal"] = context["has_personal"] and admin.may(request, _REVEAL)
+                context["failures"] = failures = failures_of_letters(
+                    found.letters, revealed=revealed
+                )
+                is_hidden = context["has_personal"] or any(each.row.traceback for each in failures)
+                context["can_reveal"] = is_hidden and admin.may(request, _REVEAL)
                 if revealed:
                     pages = [(each, content(each, _revealed)) for each in found.letters]
                 context["pages"] = pages

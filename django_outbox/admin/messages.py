@@ -22,6 +22,7 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 from django.views.decorators.debug import sensitive_variables
@@ -32,6 +33,7 @@ from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import SECONDS, MessageList, query_string, split_aggregate
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
+from django_outbox.admin.story import name_of, story_context
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.registry import all_event_types
@@ -39,6 +41,7 @@ from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.causation import cause_of, caused_by
 from django_outbox.operations.index_tags import tags_to_search
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import (
@@ -48,6 +51,7 @@ from django_outbox.operations.states import (
     waiting_behind,
     with_state,
 )
+from django_outbox.operations.story import Progress, Receiver, story_of
 from django_outbox.routing import Kind
 from django_outbox.times import as_element, in_words
 
@@ -172,7 +176,9 @@ class TimelineEntry:
     """The style of the entry: ``good``, ``bad``, ``person`` or an empty string."""
 
 
-def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[TimelineEntry]:
+def timeline(
+    message: OutboxMessage, entries: Sequence[LogEntry], receivers: Sequence[Receiver] = ()
+) -> list[TimelineEntry]:
     """Return a message's timeline: past events by time, then its attempts, then its current state.
 
     The row records only the last attempt. Earlier attempts appear only in the relays' logs.
@@ -193,10 +199,25 @@ def timeline(message: OutboxMessage, entries: Sequence[LogEntry]) -> list[Timeli
         past.append(TimelineEntry(message.published_at, _("For Debezium"), detail))
     elif message.published_at is not None:
         waited = in_words(message.published_at - message.created_at)
-        detail = _("the broker confirmed it, %(time)s after it was enqueued") % {"time": waited}
+        detail = _("%(time)s after it was enqueued") % {"time": waited}
         past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
+    past += _at_receivers(receivers)
     past.sort(key=lambda event: event.at or clock)
     return [*past, *_attempts(message), *_present_state(message, clock)]
+
+
+def _at_receivers(receivers: Sequence[Receiver]) -> Iterator[TimelineEntry]:
+    for each in receivers:
+        if each.kind == "publisher" and each.destination is None:
+            continue  # It has the state of the message itself.
+        name, failure = name_of(each), each.failure
+        is_dead = each.progress == Progress.DEAD
+        if failure is not None and failure.exception and not is_dead:
+            title = _("Failed: %(name)s") % {"name": name}
+            yield TimelineEntry(failure.failed_at, title, failure.exception, "bad")
+        if each.at is not None and (each.is_done or is_dead):
+            title = f"{capfirst(str(each.progress.label))}: {name}"
+            yield TimelineEntry(each.at, title, kind="bad" if is_dead else "good")
 
 
 def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
@@ -285,12 +306,21 @@ def _message_page(
     topic, payload = message.topic, message.payload
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
+    story = story_of(message, among.db)
+    told = story_context(admin, message, story, revealed=revealed)
+    cause, caused = cause_of(message, among), caused_by(message, among)
+    chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
     context = {
+        **told,
+        "cause": cause and (cause, state_of(cause)),
+        "caused": caused,
+        "effects": [(each, state_of(each)) for each in caused.messages],
+        "chain_link": admin.list_address(query_string(chain)),
         "title": message.topic,
         "subtitle": str(message.message_id),
         "message": message,
         "state": state,
-        "timeline": timeline(message, entries_of(message)),
+        "timeline": timeline(message, entries_of(message), story.receivers),
         # In other states the error is in the past, so advice about it would be misleading.
         "explanation": advice_for(message.last_cause) if state in _FAILED else "",
         "payload": revealed_html(topic, payload, message.message_id)
@@ -298,7 +328,7 @@ def _message_page(
         else masked_html(topic, payload),
         "headers": pretty(message.headers) if message.headers else "",
         "is_revealed": revealed,
-        "can_reveal": admin.may(request, "reveal") and is_personal,
+        "can_reveal": admin.may(request, "reveal") and (is_personal or told["has_traceback"]),
         "has_personal": is_personal,
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,

@@ -33,6 +33,7 @@ from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
 from django_outbox.celery.state import resending
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.delivery import AttemptRecord, report_failure
+from django_outbox.consumers.failures import report_of, store_failure
 from django_outbox.consumers.headers import (
     POISON,
     STILL_TO_WAIT,
@@ -315,8 +316,11 @@ class ConsumerMixin:
                 self._send_again(left, is_counted=False)
         deadline = time.monotonic() + self._outage_timeout
         while True:
-            result, error = self._attempt(argument, args, kwargs)
-            match disposition_of(result, self._attempts, self.retry_policy):
+            result, error, message = self._attempt(argument, args, kwargs)
+            disposition = disposition_of(result, self._attempts, self.retry_policy)
+            if isinstance(result, Failed) and message is not None:
+                store_failure(self.declared.name, message, result, disposition)
+            match disposition:
                 case Ack(processed):
                     return processed.name.lower()
                 case GiveUp(reason, cause):
@@ -454,20 +458,21 @@ class ConsumerMixin:
 
     def _attempt(
         self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[Result, Exception | None]:
-        """Try once to process the event, and return the outcome and the exception, if any."""
+    ) -> tuple[Result, Exception | None, Message | None]:
+        """Try once to process the event. Return the outcome, the exception if any, and the message if valid."""
         message: Message | None = None
         try:
             message = self._message(argument, args, kwargs)
             if self.topics and not self.declared.takes(message.topic):
-                return Failed(
-                    Failure.REJECTED, "the task does not handle the message's topic"
-                ), None
+                reason = "the task does not handle the message's topic"
+                return Failed(Failure.REJECTED, reason), None, message
             if may_be_poison(self.request):
-                return self._process_recorded(message), None
-            return self._process(message), None
+                return self._process_recorded(message), None, message
+            return self._process(message), None, message
         # Celery logs these exceptions with their causes, whose texts may contain personal data.
         except Retry as error:
+            if message is not None:
+                self._store_retry(message, error)
             raise _without_values(error) from None
         except Reject as error:
             raise Reject(_reason(error), requeue=error.args[1]) from None
@@ -477,12 +482,20 @@ class ConsumerMixin:
             failed = failure_of(error, inbox_alias(self.declared))
             if getattr(self.request, "outbox_gave_up", False):
                 reason = f"{failed.reason}, no retries are left"
-                failed = Failed(
-                    Failure.REJECTED, reason, details=failed.details, specific_cause=failed.cause
+                failed = replace(
+                    failed, failure=Failure.REJECTED, reason=reason, specific_cause=failed.cause
                 )
             if message is not None:
                 report_failure(self.declared, message, error, failed)
-            return failed, error
+            return failed, error, message
+
+    def _store_retry(self, message: Message, retry: Any) -> None:
+        """Record an attempt that ended in ``self.retry()``, which has already sent the message again."""
+        cause = retry.exc if isinstance(retry.exc, BaseException) else retry
+        failed = Failed(Failure.RAISED, class_name(cause), report=report_of(cause))
+        seconds = retry.when if isinstance(retry.when, int | float) else 0
+        again = RetryLater(timedelta(seconds=seconds), failed.reason)
+        store_failure(self.declared.name, message, failed, again)
 
     def _process(self, message: Message) -> Result:
         began = time.monotonic()
@@ -499,7 +512,8 @@ class ConsumerMixin:
             # exceptions of their own.
             if isinstance(error, Exception) or is_interrupt(error):
                 raise
-            return Failed(Failure.RAISED, class_name(error), details=error_message(error))
+            details, report = error_message(error), report_of(error)
+            return Failed(Failure.RAISED, class_name(error), details=details, report=report)
         finally:
             self._check_prefetch(time.monotonic() - began)
 

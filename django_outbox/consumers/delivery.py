@@ -24,6 +24,7 @@ from django.db import Error as DatabaseError
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import effect_transaction
+from django_outbox.consumers.failures import NO_CONSUMER, store_failure
 from django_outbox.consumers.inbox import (
     InboxTable,
     advance_all,
@@ -129,6 +130,7 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
             )
         return Ack(result)
     disposition = disposition_of(result, message.attempt, retry_policy(consumer))
+    store_failure(consumer.name, message, result, disposition)
     # Dead-lettering is logged by the worker, because another consumer of the same message may
     # still ask for a retry.
     if not isinstance(disposition, Ack | GiveUp):
@@ -149,10 +151,11 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     In an ordered queue, the message is not retried, because it would block later messages.
     """
     reason = f"topic {message.topic!r} is handled by no consumer of this queue"
-    if is_ordered:
-        return GiveUp(reason, Cause.UNHANDLED.value)
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
-    disposition = disposition_of(failed, message.attempt, outbox_settings().consumers.retry)
+    disposition: Disposition = GiveUp(reason, Cause.UNHANDLED.value)
+    if not is_ordered:
+        disposition = disposition_of(failed, message.attempt, outbox_settings().consumers.retry)
+    store_failure(NO_CONSUMER, message, failed, disposition)
     if not isinstance(disposition, Ack | GiveUp):
         logger.warning(
             "Message %s (%r) will be retried in %.1f s, because its %s",

@@ -23,6 +23,7 @@ from django.db.models import F, Q, QuerySet
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import effect_transaction
+from django_outbox.consumers.failures import report_of
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import (
     MAX_NAME,
@@ -525,6 +526,13 @@ def failure_of(error: BaseException, alias: str) -> Failed:
     A lost connection to any database counts as an outage, even if the database is back immediately
     or the handler wrapped the error. An unreachable key provider also counts as an outage.
     """
+    failed = _classified(error, alias)
+    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE):
+        return failed
+    return replace(failed, report=report_of(error))
+
+
+def _classified(error: BaseException, alias: str) -> Failed:
     match error:
         case UnknownSchemaVersion():
             return Failed(Failure.UNKNOWN_VERSION, str(error))

@@ -80,6 +80,18 @@ _CAUSES: Final = {
 
 
 @dataclass(frozen=True, slots=True)
+class ErrorReport:
+    """What is stored about an exception. Unlike the exception, it keeps no local variables alive."""
+
+    exception: str
+    """The name of the class."""
+    location: str
+    """The file and the line."""
+    traceback: str = field(repr=False)
+    """The traceback with the exception's text, which can contain personal data."""
+
+
+@dataclass(frozen=True, slots=True)
 class Failed:
     """The result of a failed attempt to process a message."""
 
@@ -90,6 +102,8 @@ class Failed:
     details: str = field(default="", compare=False, repr=False)
     """The exception's message, if the settings show it. It is kept out of ``reason``, which goes into headers."""
     specific_cause: Cause | None = field(default=None, compare=False, repr=False)
+    report: ErrorReport | None = field(default=None, compare=False, repr=False)
+    """The exception, for the admin. It is None if the attempt failed without one."""
 
     @property
     def cause(self) -> Cause:
@@ -121,6 +135,8 @@ class RetryLater:
     reason: str
     cause: str = field(default="", compare=False)
     """The ``Cause`` of the failure."""
+    details: str = field(default="", compare=False, repr=False)
+    """``Failed.details``, which must not be sent to a broker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +158,8 @@ class GiveUp:
     reason: str
     cause: str = field(default="", compare=False)
     """The ``Cause`` of the failure."""
+    details: str = field(default="", compare=False, repr=False)
+    """``Failed.details``, which must not be sent to a broker."""
 
 
 Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp
@@ -171,8 +189,9 @@ def disposition_of(
             return Postpone(delay, reason, is_outage=True, cause=cause)
         case Failure.RAISED | Failure.UNKNOWN_TOPIC | Failure.UNKNOWN_VERSION:
             if attempt >= policy.max_attempts:
-                return GiveUp(f"{reason}, attempt {attempt} of {policy.max_attempts}", cause)
-            return RetryLater(retry_delay(attempt, policy, rng), reason, cause)
+                reason = f"{reason}, attempt {attempt} of {policy.max_attempts}"
+                return GiveUp(reason, cause, result.details)
+            return RetryLater(retry_delay(attempt, policy, rng), reason, cause, result.details)
         case Failure.REJECTED | Failure.MALFORMED | Failure.INVALID:
             return GiveUp(reason, cause)
         case _ as never:

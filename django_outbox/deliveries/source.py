@@ -294,7 +294,7 @@ class DatabaseSource(Source):
         if failures == delivery.failures:
             delay = self._dispatcher.postponement(delivery, delay)
         with self._errors_as_outages():
-            self._store.retry(delivery, delay, failures, item.reason, item.cause)
+            self._store.retry(delivery, delay, failures, _last_error(item, item.reason), item.cause)
         self._settled(item.handle, blocks=True)
 
     def dead_letter(self, item: Incoming, reason: str) -> None:
@@ -302,8 +302,9 @@ class DatabaseSource(Source):
         held: _Held = item.handle
         delivery = held.delivery
         attempts = delivery.failures + (held.was_called or not delivery.was_interrupted)
+        error = _last_error(item, reason)
         with self._errors_as_outages():
-            is_held = self._store.end(delivery, DeliveryStatus.DEAD, attempts, reason, item.cause)
+            is_held = self._store.end(delivery, DeliveryStatus.DEAD, attempts, error, item.cause)
         self._settled(held, blocks=delivery.blocks_when_dead or not is_held)
 
     def release(self, items: Sequence[Incoming]) -> None:
@@ -426,3 +427,8 @@ class DatabaseSource(Source):
                 self._database.connection.close()
             cause = class_name(error.__cause__ or error)
             raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error
+
+
+def _last_error(item: Incoming, reason: str) -> str:
+    """Return the reason, with the exception's text if the settings show it."""
+    return f"{reason}: {item.details}" if item.details else reason

@@ -13,6 +13,8 @@ from django.db import Error as DatabaseError
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.failures import MAIL_BACKEND, report_of, store_failure
+from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.context import context
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.documents import read_document
@@ -137,6 +139,8 @@ class MailPublisher(InProcessPublisher):
             refused = connection.send(mail)
         except Exception as error:
             self.close()
+            failed = Failed(Failure.RAISED, class_name(error), report=report_of(error))
+            store_failure(MAIL_BACKEND, message, failed)
             if (
                 connection.speaks_smtp
                 and isinstance(error, ValueError)

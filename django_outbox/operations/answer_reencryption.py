@@ -1,7 +1,7 @@
-"""Let ``outbox_keys`` and ``outbox_reencrypt`` process stored responses, outcomes and dead letters.
+"""Let ``outbox_keys`` and ``outbox_reencrypt`` process stored responses, outcomes, dead letters and tracebacks.
 
 Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
-setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on. Dead letters are always encrypted.
+setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on. Dead letters and tracebacks are always encrypted.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.failures import encrypted_traceback, has_keyring, traceback_in
 from django_outbox.databases import database_for
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
@@ -38,6 +39,7 @@ from django_outbox.models import (
     DeadLetterStatus,
     ExternalCall,
     StoredDeadLetter,
+    StoredFailure,
     StoredResponse,
 )
 from django_outbox.operations.dead_letter_content import content_of, encrypts, raw_in
@@ -217,3 +219,21 @@ class DeadLetterSource(_AnswerSource):
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Return the new value of ``content``."""
         return {"content": content_of(self.read(row), row.fingerprint)}
+
+
+class TracebackSource(_AnswerSource):
+    """The tracebacks of the stored failures."""
+
+    model, column, finished = StoredFailure, "traceback", Q(traceback__isnull=False)
+
+    def is_on(self) -> bool:
+        """Return whether the project has a keyring."""
+        return has_keyring()
+
+    def read(self, row: Any) -> Any:
+        """Return the traceback."""
+        return traceback_in(row)
+
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Return the new value of ``traceback``."""
+        return {"traceback": encrypted_traceback(row, self.read(row))}

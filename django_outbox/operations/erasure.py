@@ -20,6 +20,7 @@ from django.db.models.functions import Cast
 from django.db.models.lookups import Contains, IContains
 
 from django_outbox.conf import outbox_settings, settings_problems
+from django_outbox.consumers.failures import forget_tracebacks
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption import erasure, subject_keys
 from django_outbox.encryption.conf import keyring
@@ -48,6 +49,7 @@ from django_outbox.event_types.sealing import (
     sealed_members,
 )
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.story import as_received
 from django_outbox.producer import enqueue
 from django_outbox.tenants import TENANT_HEADER
 from django_outbox.validation import byte_length, write_json
@@ -68,8 +70,9 @@ _UNREACHED = {
     " brokers and in result stores until they are deleted there.",
     "stored dead letters": "Dead letters that were moved to the table keep the broker's bytes until"
     " they are requeued, discarded or pruned. Only fields under the person's key become unreadable.",
-    "stored errors": "Stored tracebacks and error texts of messages, deliveries, dead letters and"
-    " tasks may quote values.",
+    "stored errors": "Error texts of messages, deliveries, dead letters and tasks may quote values."
+    " Tracebacks are deleted only for the person's messages in this outbox. The others stay until"
+    " they are pruned, even if they are encrypted.",
     "stored responses": "Stored HTTP responses and the outcomes of once_outside() stay until they"
     " are pruned, even if they are encrypted.",
 }
@@ -100,6 +103,8 @@ class Messages:
         count = 0
         for message in _messages_of(person):
             count += _scrub(message, outbox_alias(), dry_run=report.dry_run) or report.had_key
+            if not report.dry_run:
+                forget_tracebacks(as_received(message))
         if count:
             report.erased[_LABEL] = count
 

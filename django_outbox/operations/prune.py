@@ -45,6 +45,7 @@ from django_outbox.models import (
     ProcessedMessage,
     RelayProcess,
     Status,
+    StoredFailure,
     StoredResponse,
     TaskRun,
 )
@@ -183,7 +184,7 @@ def prune(
     finally:
         if not dry_run:
             send_messages_pruned(dict(counts))
-    others = {name: counts.pop(name) for name in _registered if name in counts}
+    others = {name: counts.pop(name) for name in (*_registered, "failures") if name in counts}
     return Pruned(
         **counts,
         partitions=partitions,
@@ -360,6 +361,9 @@ def _due_rows(
     if retention.published is not None:
         runs = TaskRun.objects.using(alias).older_than(retention.published)
         yield _DueRows("task_runs", runs.order_by("last_attempted_at"))
+    if retention.failures is not None and has_table(StoredFailure, alias):
+        old = StoredFailure.objects.filter(failed_at__lt=DatabaseNow() - retention.failures)
+        yield _DueRows("failures", old.using(alias).order_by("failed_at"))
     responses = StoredResponse.objects.using(alias).expired()
     yield _DueRows("responses", responses.order_by("expires_at"))
 

@@ -12,6 +12,7 @@ from typing import Any, assert_never
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.delivery import attempt
+from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer, consumers_for
@@ -108,6 +109,8 @@ class LocalPublisher(InProcessPublisher):
             return previous[0]
         result = attempt(consumer, message)
         seconds = monotonic() - began
+        if isinstance(result, Failed):
+            store_failure(consumer.name, message, result)
         is_outage = isinstance(result, Failed) and result.failure is Failure.UNAVAILABLE
         if isinstance(result, Failed) and is_outage and seconds >= SLOW_OUTAGE:
             pause = min(_PAUSE_FACTOR * seconds, _LONGEST_PAUSE) if previous else 0.0

@@ -79,6 +79,8 @@ class Incoming:
     """Set by the worker before ``Source.retry()``: why the item has to be delivered again."""
     cause: str = ""
     """Set by the worker before ``Source.retry()`` and ``Source.dead_letter()``: the ``Cause`` of the failure."""
+    details: str = field(default="", repr=False)
+    """Set together with ``cause``: the exception's text if ``SHOW_ERROR_DETAILS`` is on. Never send it to a broker."""
 
 
 class Source(ABC):

@@ -362,6 +362,7 @@ class Worker:
         source = self.source
         if not isinstance(disposition, Ack):
             item.cause = disposition.cause
+            item.details = "" if isinstance(disposition, Postpone) else disposition.details
         match disposition:
             case Ack(processed):
                 item.was_handled = processed is not Processed.DUPLICATE

@@ -21,6 +21,7 @@ from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Task
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
 from tests.support.deliveries import SETTINGS, booked, consume, make_due, running
+from tests.support.stories import page_of, story
 from tests.support.threads import elsewhere, wait_until
 
 from . import tasks
@@ -200,3 +201,14 @@ def test_a_task_that_stores_data_for_an_erased_person_fails_once(publishers, out
     assert (refreshed(result).status, result.attempts, booked()) == (FAILED, 1, [])
     assert OutboxMessage.objects.get().status == "published"
     assert not Delivery.objects.exclude(status="done").exists()
+
+
+def test_the_page_of_a_task_shows_its_failure():
+    tasks.book_and_fail.enqueue("ledger")
+    row = OutboxMessage.objects.get()
+    for expected in ("retrying", "dead"):
+        make_due()
+        consume()
+        assert story(row)["consumer django-tasks"] == expected
+    assert "<code>django_tasks/tasks.py:" in page_of(row)
+    assert "Refused: ledger" in page_of(row, revealed=True)

@@ -31,7 +31,7 @@ from django_outbox.encryption.models import SubjectKey
 from django_outbox.event_types import InvalidEventType, event_type, upcasts
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import InvalidPayload, RejectMessage
-from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, StoredFailure
 from django_outbox.validation import byte_length, write_json
 from tests.integration.erasure.conftest import (
     OWN,
@@ -309,3 +309,18 @@ def test_a_typed_consumer_gets_an_instance_with_markers(define, declared, kin):
         born, share = (each["born"], each["share"]) if kin is DictKin else (each.born, each.share)
         assert (isinstance(each, type(one)), type(born), share) == (True, Erased, Decimal("0.5"))
     assert "<erased>" in repr(seen[0].payload)
+
+
+def test_an_erasure_deletes_the_tracebacks_of_the_persons_messages():
+    @consumer(OWN, name="clinic.picky")
+    def picky(message):
+        raise ValueError(message.payload["name"])
+
+    ada, bob = patient(), patient("Bob")
+    for each in (ada, bob):
+        deliver(consumer_named("clinic.picky"), received(admit(each)))
+    erase(("patient", str(ada.uid)))
+    assert [each.traceback is None for each in StoredFailure.objects.order_by("pk")] == [
+        True,
+        False,
+    ]

@@ -36,6 +36,7 @@ from django_outbox.routing import EVENT_KINDS
 from django_outbox.testing import Outbox
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
+from tests.support.stories import page_of, story
 from tests.support.tenants import HOOK, active, tenant
 from tests.support.threads import Worker, wait_until
 
@@ -432,3 +433,17 @@ def test_mailers_fail_independently_and_a_removed_one_reaches_no_broker(smtp):
     assert [each.to for each in mail.outbox] == [[BOB]]
     assert "news" in rows.pending().get().last_error
     assert locmem.outbox == []
+
+
+def test_the_page_of_a_refused_mail_reveals_the_answer_of_the_server(smtp, monkeypatch):
+    async def refuse(*arguments):
+        return "550 5.1.1 ada is unknown here"
+
+    monkeypatch.setattr(type(smtp), "handle_RCPT", refuse)
+    send()
+    relay()
+    row = rows.get()
+    assert list(story(row).values()) == ["dead"]
+    assert "SMTPRecipientsRefused" in page_of(row)
+    assert "ada is unknown" not in page_of(row)
+    assert "ada is unknown" in page_of(row, revealed=True)

@@ -19,6 +19,8 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.consumers import consumer, process_once
+from django_outbox.consumers.failures import traceback_in
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption import rotation as keys
 from django_outbox.encryption.exceptions import StillInUse
@@ -36,6 +38,8 @@ from django_outbox.models import (
 from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.dead_letter_mover import move_queue
 from django_outbox.operations.dead_letter_queues import dead_letter_queues
+from django_outbox.operations.states import with_state
+from django_outbox.operations.story import story_of
 from django_outbox.publishers import locmem
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
 from tests.support.messages import received
@@ -137,6 +141,35 @@ def database_transport():
         with tenant(name):
             for model in (Delivery, OutboxMessage, apps.get_model("django_outbox", "TaskRun")):
                 model.objects.all().delete()
+
+
+def story():
+    """Two tenants send the same id. Each message has its own story, whichever tenant is active."""
+
+    def only_acme(message):
+        if message.payload["text"] == "beta":
+            raise ValueError("not for beta")
+
+    same, rows = uuid4(), {}
+    with isolated_registry():
+        consumer("order.placed", name="picky")(only_acme)
+        for name in NAMES:
+            with tenant(name), transaction.atomic(using=outbox_alias()):
+                rows[name] = enqueue("order.placed", {"text": name}, message_id=same)
+        relay()
+        for name, progress in zip(NAMES, ("handled", "retrying"), strict=True):
+            is_shared = "django_outbox" in getattr(settings, "SHARED_APPS", ())
+            with tenant(None if is_shared else name):
+                row = with_state(OutboxMessage.objects.filter(pk=rows[name].pk)).get()
+                found = story_of(row, outbox_alias()).receivers
+                [picky] = [each for each in found if each.name == "picky"]
+                assert picky.progress == progress
+                assert (picky.failure is not None) == (name == "beta")
+                if picky.failure:
+                    assert "not for beta" in traceback_in(picky.failure)
+                row.delete()
+    with tenant("beta"):
+        apps.get_model("django_outbox", "StoredFailure").objects.all().delete()
 
 
 def one_worker():

@@ -1,0 +1,138 @@
+"""Prepare a message's receivers and failures for the pages of messages and dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import urlencode
+
+from django.urls import NoReverseMatch, reverse
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.causes import Cause
+from django_outbox.consumers.failures import failures_of, traceback_in
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.dead_letters import DeadLetter, read
+from django_outbox.operations.story import Progress, Receiver, Story
+
+_KINDS = {
+    "publisher": gettext_lazy("Publisher"),
+    "consumer": gettext_lazy("Consumer"),
+    "webhook": gettext_lazy("Webhook endpoint"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ShownFailure:
+    """A stored failure, with its traceback if that has been revealed."""
+
+    row: StoredFailure
+    traceback: str = ""
+    problem: str = ""
+    """Why the traceback cannot be decrypted."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShownReceiver:
+    """One line in the table of a message's receivers."""
+
+    receiver: Receiver
+    kind: str
+    name: str
+    url: str
+    """The page of a webhook endpoint or of a dead delivery, or an empty string."""
+    reason: str
+    advice: str
+    failure: ShownFailure | None
+
+
+def shown_failure(row: StoredFailure, *, revealed: bool) -> ShownFailure:
+    """Decrypt the traceback if ``revealed`` is true. The caller checks the permission."""
+    __traceback_hide__ = True
+    try:
+        return ShownFailure(row, traceback_in(row) if revealed else "")
+    except EncryptionError as error:
+        # The error is safe to show: it names the keyring and the key.
+        return ShownFailure(row, problem=str(error))
+
+
+def failures_of_letters(letters: Iterable[DeadLetter], *, revealed: bool) -> list[ShownFailure]:
+    """Return the stored failures of these dead letters, which were read with their bodies."""
+    rows: dict[int, StoredFailure] = {}
+    for letter in letters:
+        with suppress(MalformedMessage, ValueError, RecursionError):
+            rows |= {row.pk: row for row in failures_of(read(letter))}
+    return [shown_failure(row, revealed=revealed) for row in rows.values() if row.exception]
+
+
+def story_context(
+    admin: MessagesAdmin, message: OutboxMessage, story: Story, *, revealed: bool
+) -> dict[str, Any]:
+    """Return the variables of the template ``receivers.html``, and the names for the page's summary."""
+    lines = [_shown(admin, message, each, revealed=revealed) for each in story.receivers]
+    letters = [
+        (queue, row, _letter_url(admin, queue, row.message_id)) for queue, row in story.dead_letters
+    ]
+    dead = list(_names(lines, Progress.DEAD))
+    return {
+        "receivers": lines,
+        "has_more_receivers": story.is_cut,
+        "has_unknown": any(each.progress == Progress.UNKNOWN for each in story.receivers),
+        "has_consumers": any(each.kind == "consumer" for each in story.receivers),
+        "dead_letters": letters,
+        "dead_at": dead or [q for q, row, _url in letters if row.status == DeadLetterStatus.DEAD],
+        "retrying_at": list(_names(lines, Progress.RETRYING)),
+        "has_traceback": any(each.failure and each.failure.row.traceback for each in lines),
+    }
+
+
+def _names(lines: Iterable[ShownReceiver], progress: Progress) -> Iterator[str]:
+    return (each.name for each in lines if each.receiver.progress == progress)
+
+
+def name_of(receiver: Receiver) -> str:
+    """Return the receiver's name for an operator."""
+    if receiver.kind == "webhook":
+        return _("endpoint %(id)s") % {"id": receiver.destination}
+    return receiver.name or _("(no consumer)")
+
+
+def _shown(
+    admin: MessagesAdmin, message: OutboxMessage, receiver: Receiver, *, revealed: bool
+) -> ShownReceiver:
+    url, row = "", receiver.failure
+    if receiver.kind == "webhook":
+        with suppress(NoReverseMatch):
+            name = "admin:django_outbox_webhooks_endpoint_change"
+            url = reverse(name, args=[receiver.destination], current_app=admin.admin_site.name)
+    elif receiver.progress == Progress.DEAD and receiver.destination is not None:
+        url = _letter_url(admin, f"{receiver.kind}:{receiver.name}", message.message_id)
+    failure = shown_failure(row, revealed=revealed) if row and row.exception else None
+    is_failing = receiver.progress in (Progress.RETRYING, Progress.DEAD)
+    # The advice for an ordinary exception only says where to find its traceback.
+    is_plain = failure is not None and receiver.cause == Cause.RAISED
+    repeats = (
+        failure is not None and receiver.reason.partition(", attempt ")[0] == failure.row.exception
+    )
+    return ShownReceiver(
+        receiver,
+        str(_KINDS.get(receiver.kind, receiver.kind)),
+        name_of(receiver),
+        url,
+        "" if repeats or receiver.is_done else receiver.reason,
+        str(advice_for(receiver.cause)) if is_failing and not is_plain else "",
+        failure,
+    )
+
+
+def _letter_url(admin: MessagesAdmin, queue: str, message_id: object) -> str:
+    name = "admin:django_outbox_outboxmessage_dead_letters"
+    page = reverse(name, current_app=admin.admin_site.name)
+    return f"{page}?{urlencode({'queue': queue, 'id': message_id})}"

@@ -1,0 +1,218 @@
+"""Store the latest failure of each consumer for each message, so that the admin can show it.
+
+A broker keeps no history, so these rows are also the only record that a message waits for a retry or was
+dead-lettered. Nothing here runs when a handler succeeds. See docs/decisions/message-story.md.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final
+from uuid import UUID
+
+from django.apps import apps
+from django.db import IntegrityError
+from django.db.models import QuerySet
+
+from django_outbox.causes import Cause
+from django_outbox.consumers.policy import (
+    Ack,
+    Disposition,
+    ErrorReport,
+    Failed,
+    Failure,
+    GiveUp,
+    Postpone,
+)
+from django_outbox.databases import alias_for, database_for
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.jwe import open_member, seal_member
+from django_outbox.encryption.locations import has_table
+from django_outbox.error_details import full_traceback, shows_details
+from django_outbox.logs import class_name, raised_at
+from django_outbox.messages import Message
+from django_outbox.models import FailureOutcome, ProcessedMessage, StoredFailure
+from django_outbox.tenants import UnknownTenant, in_tenant_of, scoped_id, sharing_tenant
+from django_outbox.text import printable, shortened
+
+logger = logging.getLogger("django_outbox.consumers")
+
+#: The name under which a message that no consumer handles is recorded.
+NO_CONSUMER: Final = ""
+#: The name under which the errors of a mail backend are recorded.
+MAIL_BACKEND: Final = "django-mail"
+#: How many rows a table keeps. The oldest ones are deleted first.
+MAX_ROWS = 100_000
+#: Each process enforces ``MAX_ROWS`` at its first insert, and then once in this many inserts.
+TRIM_EVERY = 200
+#: The most rows that one failure deletes, so that it never takes long.
+_TRIM_AT_ONCE: Final = 900
+_MAX_REASON: Final = 1000
+_ENCRYPTED: Final = "$encrypted"
+_inserts = count()
+
+
+def report_of(error: BaseException) -> ErrorReport:
+    """Describe an exception for ``store_failure()``. The traceback is left out if it would not be stored."""
+    __traceback_hide__ = True
+    text = ""
+    with suppress(Exception):  # Invalid settings or a broken exception must not hide the failure.
+        text = full_traceback(error) if has_keyring() or shows_details() else ""
+    return ErrorReport(printable(class_name(error)), printable(raised_at(error, 2)), text)
+
+
+def store_failure(
+    consumer: str, message: Message, failed: Failed, disposition: Disposition | None = None
+) -> None:
+    """Record a failed attempt, after its transaction has ended. Errors are logged and never raised.
+
+    ``disposition``: what happens to the message next, or None if the relay decides that.
+    """
+    __traceback_hide__ = True
+    if failed.cause is Cause.OUTAGE:
+        return  # A database is down, and another connection attempt would only delay the worker.
+    try:
+        with suppress(UnknownTenant), in_tenant_of(message):
+            _store(consumer, message, failed, disposition)
+    except Exception as error:
+        _warn(message, "failure", error)
+
+
+def _store(consumer: str, message: Message, failed: Failed, then: Disposition | None) -> None:
+    __traceback_hide__ = True
+    rows = _rows_of(message)
+    row = StoredFailure(message_id=_stored_id(message), consumer=printable(consumer)[:100])
+    values: dict[str, Any] = {
+        "attempt": min(message.attempt, 2**31 - 1),
+        "reason": shortened(printable(failed.reason), _MAX_REASON),
+        "cause": failed.cause.value,
+        "failed_at": DatabaseNow(),
+        "outcome": _outcome(then),
+        "delay": None if isinstance(then, Ack | GiveUp | None) else then.delay.total_seconds(),
+    }
+    # A postponement is not an error, so the exception of an earlier attempt stays.
+    if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
+        report = failed.report
+        values["exception"] = shortened(report.exception, 255) if report else ""
+        values["location"] = shortened(report.location, 255) if report else ""
+        values["traceback"] = report and _storable(row, report.traceback, message, rows.db)
+    database = database_for(rows.db)
+    # If the caller has a transaction open, an error must not break it.
+    with database.atomic():
+        if rows.filter(consumer=row.consumer).update(**values):
+            return
+    # This is a second transaction, because on MySQL two inserts would deadlock on the gaps that the updates lock.
+    with suppress(IntegrityError), database.atomic():  # Another worker has just stored the same.
+        rows.create(message_id=row.message_id, consumer=row.consumer, **values)
+    if next(_inserts) % TRIM_EVERY == 0:
+        with database.atomic():
+            _trim(rows.db)
+
+
+def _outcome(disposition: Disposition | None) -> str:
+    if disposition is None:
+        return ""
+    if isinstance(disposition, GiveUp):
+        return FailureOutcome.DEAD
+    is_counted = not isinstance(disposition, Postpone)
+    return FailureOutcome.RETRYING if is_counted else FailureOutcome.POSTPONED
+
+
+def _trim(alias: str) -> None:
+    rows = StoredFailure.objects.using(alias)
+    newest_first = rows.order_by("-pk").values_list("pk", flat=True)
+    for last in newest_first[MAX_ROWS : MAX_ROWS + 1]:
+        oldest = rows.filter(pk__lte=last).order_by("pk").values_list("pk", flat=True)
+        rows.filter(pk__in=list(oldest[:_TRIM_AT_ONCE])).delete()
+
+
+def _storable(row: StoredFailure, text: str, message: Message, alias: str) -> dict[str, str] | None:
+    """Return the value of the column ``traceback``, or None if the text must not be stored."""
+    __traceback_hide__ = True
+    if not text:
+        return None
+    if not has_keyring():
+        return {"text": text} if shows_details() else None
+    from django_outbox.encryption.fingerprints import verify_for_writing  # It needs that app.
+
+    try:
+        verify_for_writing(keyring(), alias)
+        return encrypted_traceback(row, text)
+    except EncryptionError as error:  # The missing key may be the very reason for the failure.
+        _warn(message, "traceback", error)
+        return None
+
+
+def _warn(message: Message, what: str, error: Exception) -> None:
+    logger.warning(
+        "The %s of message %s is not stored for the admin, because storing it raised %s.",
+        what,
+        message.id,
+        class_name(error),
+        extra={
+            "event": "failure_not_stored",
+            "message_id": str(message.id),
+            "error": class_name(error),
+        },
+    )
+
+
+def has_keyring() -> bool:
+    """Return whether the project has a default keyring, without loading it."""
+    is_installed = apps.is_installed("django_outbox.encryption")
+    return is_installed and DEFAULT in encryption_settings().providers
+
+
+def encrypted_traceback(row: StoredFailure, text: str) -> dict[str, str]:
+    """Encrypt a traceback with the primary key, so that it can be decrypted only in this row."""
+    __traceback_hide__ = True
+    value = json.dumps(text, ensure_ascii=False)
+    return {_ENCRYPTED: seal_member(value, keyring=keyring(), **_place(row))}
+
+
+def traceback_in(row: StoredFailure) -> str:
+    """Return the row's traceback, which is empty if none is stored. Raises ``EncryptionError``."""
+    __traceback_hide__ = True
+    stored = row.traceback or {}
+    if _ENCRYPTED in stored:
+        return str(json.loads(open_member(stored[_ENCRYPTED], keyring=keyring(), **_place(row))))
+    return str(stored.get("text", ""))
+
+
+def _place(row: StoredFailure) -> dict[str, Any]:
+    return {
+        "topic": "django_outbox.storedfailure.traceback",
+        "message_id": str(row.message_id),
+        "pointer": f"/{row.consumer}",
+    }
+
+
+def failures_of(message: Message) -> list[StoredFailure]:
+    """Return the latest stored failure of each consumer for this message."""
+    with suppress(UnknownTenant), in_tenant_of(message):
+        rows = _rows_of(message)
+        if has_table(StoredFailure, rows.db):
+            return list(rows.order_by("consumer"))
+    return []
+
+
+def forget_tracebacks(message: Message) -> None:
+    """Delete the stored tracebacks of this message, which may quote its personal data."""
+    with suppress(UnknownTenant), in_tenant_of(message):
+        rows = _rows_of(message)
+        if has_table(StoredFailure, rows.db):
+            rows.update(traceback=None)
+
+
+def _rows_of(message: Message) -> QuerySet[StoredFailure]:
+    rows = StoredFailure.objects.using(alias_for(ProcessedMessage))
+    return rows.filter(message_id=_stored_id(message))
+
+
+def _stored_id(message: Message) -> UUID:
+    return scoped_id(message.identified().id, sharing_tenant(ProcessedMessage))

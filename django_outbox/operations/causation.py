@@ -1,0 +1,59 @@
+"""Find the message that caused a message, and the messages that it caused.
+
+The column ``causation_id`` has no index, because every insert would pay for it. The search instead reads a
+fixed number of rows in the places where caused messages are, each through an index that exists anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from uuid import UUID
+
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.states import with_state
+
+#: How many rows each of the four queries reads at most.
+WINDOW = 2_000
+#: How many caused messages are returned.
+MOST = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Caused:
+    """The messages whose ``causation_id`` is the id of one message."""
+
+    messages: Sequence[OutboxMessage]
+    has_more: bool
+    """Whether more than ``MOST`` were found."""
+    is_complete: bool
+    """Whether every later message in the outbox was inspected."""
+
+
+def cause_of(message: OutboxMessage, among: OutboxMessageQuerySet) -> OutboxMessage | None:
+    """Return the message that caused this one, or None if it is not among these."""
+    try:
+        message_id = UUID(message.causation_id)
+    except ValueError:
+        return None
+    return with_state(among.filter(message_id=message_id)).first()
+
+
+def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
+    """Return the first messages that this one has caused, with their states."""
+    own = str(message.message_id)
+    rows = OutboxMessage.objects.using(among.db).values_list("pk", "causation_id")
+    # Most handlers run soon after the message was enqueued.
+    read = list(rows.filter(pk__gt=message.pk).order_by("pk")[:WINDOW])
+    is_complete = len(read) < WINDOW
+    if not is_complete:
+        # A caused message inherits the correlation id, whose index has the messages that are not pending.
+        settled = rows.exclude(status=Status.PENDING).exclude(correlation_id="")
+        related = settled.filter(correlation_id=message.correlation_id or own, pk__gt=read[-1][0])
+        pending = rows.filter(status=Status.PENDING)
+        read += related.order_by("correlation_id", "pk")[:WINDOW]
+        read += pending.order_by("available_at", "pk")[:WINDOW]
+        read += pending.order_by("-available_at", "-pk")[:WINDOW]
+    pks = sorted({pk for pk, cause in read if cause == own})
+    found = with_state(among.filter(pk__in=pks[:MOST])).order_by("pk") if pks else ()
+    return Caused(list(found), len(pks) > MOST, is_complete)

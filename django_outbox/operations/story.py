@@ -1,0 +1,336 @@
+"""Find out what has happened to one message at each of its publishers, consumers and webhook endpoints.
+
+No single table knows. The answer is put together from deliveries, the inbox, task results, stored failures
+and stored dead letters. If none of them has a record, the state is unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import Final
+
+from django.db import Error as DatabaseError
+from django.db.models import Case, TextChoices, When
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.failures import MAIL_BACKEND, NO_CONSUMER, failures_of
+from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, inbox_name
+from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.databases import alias_for
+from django_outbox.databases.parking import is_parked_time
+from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.encryption.locations import has_table
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages import Message
+from django_outbox.models import (
+    DeadLetterStatus,
+    Delivery,
+    DeliveryStatus,
+    DestinationKind,
+    OutboxMessage,
+    ProcessedMessage,
+    Status,
+    StoredDeadLetter,
+    StoredFailure,
+    TaskRun,
+)
+from django_outbox.operations.dead_letter_table import DeadLetterTable
+from django_outbox.operations.states import MessageState, state_of
+from django_outbox.routing import Kind
+from django_outbox.tenants import UnknownTenant, in_tenant_of
+
+#: How many deliveries are shown. An event can have thousands of webhook endpoints.
+MAX_DELIVERIES = 100
+#: How many names of consumers are looked up in the inbox, besides those that this process declares.
+_MAX_NAMES: Final = 100
+#: The inbox rows whose name starts like this mark a running attempt. See ``AttemptRecord``.
+_AT_WORK: Final = ("at work from ", "at work: ")
+#: The page is needed most when something is broken, so these errors only leave states unknown.
+_UNREADABLE: Final = (DatabaseError, ImproperlyConfiguredOutbox, UnknownTenant)
+_FOR_CONSUMERS: Final = (Kind.EVENT, Kind.DEBEZIUM, Kind.INCOMING_WEBHOOK)
+
+
+class Progress(TextChoices):
+    """The state of a message at one receiver."""
+
+    WAITING = "waiting", _("waiting")
+    BLOCKED = "blocked", _("blocked")
+    PAUSED = "paused", _("paused")
+    RUNNING = "running", _("running")
+    RETRYING = "retrying", _("retrying")
+    POSTPONED = "postponed", _("postponed")
+    PUBLISHED = "published", _("published")
+    HANDLED = "handled", _("handled")
+    DELIVERED = "delivered", _("delivered")
+    DEAD = "dead", _("dead")
+    REQUEUED = "requeued", _("requeued")
+    DISCARDED = "discarded", _("discarded")
+    UNSENT = "unsent", _("not sent")
+    UNKNOWN = "unknown", _("unknown")
+
+
+@dataclass(frozen=True, slots=True)
+class Receiver:
+    """What has happened to a message at one publisher, consumer or webhook endpoint."""
+
+    kind: str
+    """``publisher``, ``consumer``, or the kind of another app's destination, such as ``webhook``."""
+    name: str
+    progress: Progress
+    at: datetime | None = None
+    """When the message reached this state, or when its last attempt was made."""
+    due_at: datetime | None = None
+    """When the next attempt is due."""
+    attempts: int | None = None
+    reason: str = ""
+    cause: str = ""
+    failure: StoredFailure | None = None
+    """The latest failure, even if a later attempt has succeeded."""
+    destination: int | None = None
+    """The primary key of the destination, if the state comes from a delivery."""
+
+    @property
+    def is_done(self) -> bool:
+        """Return whether the receiver has got the message."""
+        return self.progress in (Progress.PUBLISHED, Progress.HANDLED, Progress.DELIVERED)
+
+
+@dataclass(frozen=True, slots=True)
+class Story:
+    """The receivers of a message, and its dead letters in the table."""
+
+    receivers: Sequence[Receiver]
+    dead_letters: Sequence[tuple[str, StoredDeadLetter]]
+    """Each row with the name of its dead-letter queue."""
+    is_cut: bool
+    """Whether the message has more than ``MAX_DELIVERIES`` deliveries."""
+
+
+def as_received(row: OutboxMessage) -> Message:
+    """Return the id, topic and headers that the row's consumers see. The body is empty."""
+    headers = row.headers if isinstance(row.headers, dict) else {}
+    source = outbox_settings().source
+    sent = Message(id=row.message_id, topic=row.topic, body="", headers=headers, source=source)
+    return sent.identified()
+
+
+def story_of(row: OutboxMessage, alias: str) -> Story:
+    """Return the story of a message that was loaded from the database ``alias`` through ``with_state()``."""
+    message, now = as_received(row), row.clock  # type: ignore[attr-defined]  # annotated
+    deliveries = _deliveries(row, alias)
+    known = {
+        (each.destination.kind, each.destination.name): _of_delivery(each, now)
+        for each in deliveries[:MAX_DELIVERIES]
+    }
+    failures: dict[str, StoredFailure] = {}
+    letters: list[tuple[str, StoredDeadLetter]] = []
+    with suppress(*_UNREADABLE):
+        failures = {each.consumer: each for each in failures_of(message)}
+    with suppress(*_UNREADABLE):
+        letters = DeadLetterTable(alias).of_messages({row.message_id, message.id})
+    publishers = list(_publishers(row, known))
+    if row.kind == Kind.MAIL and publishers:
+        publishers[0] = replace(publishers[0], failure=failures.get(MAIL_BACKEND))
+    consumers: list[Receiver] = []
+    if row.kind in _FOR_CONSUMERS:
+        consumers += _consumers(row, message, known, failures, [each for _name, each in letters])
+    shown = {(each.kind, each.name) for each in (*publishers, *consumers)}
+    others = [each for key, each in known.items() if key not in shown]
+    return Story([*publishers, *consumers, *others], letters, len(deliveries) > MAX_DELIVERIES)
+
+
+def _deliveries(row: OutboxMessage, alias: str) -> list[Delivery]:
+    """Return the message's deliveries. If there are too many, those of endpoints that are done come last."""
+    if not has_deliveries(alias):
+        return []
+    rank = Case(
+        When(destination__kind__in=DestinationKind.values, then=0),
+        When(status=DeliveryStatus.DONE, then=2),
+        default=1,
+    )
+    rows = Delivery.objects.using(alias).filter(message_id=row.message_id)
+    return list(rows.select_related("destination").order_by(rank, "id")[: MAX_DELIVERIES + 1])
+
+
+def _of_delivery(delivery: Delivery, now: datetime) -> Receiver:
+    destination, due = delivery.destination, None
+    if delivery.status == DeliveryStatus.DONE:
+        done = {"publisher": Progress.PUBLISHED, "consumer": Progress.HANDLED}
+        progress = done.get(destination.kind, Progress.DELIVERED)
+    elif delivery.status != DeliveryStatus.PENDING:
+        progress = Progress(delivery.status)
+    elif delivery.is_running and delivery.lease_expires_at and delivery.lease_expires_at > now:
+        progress = Progress.RUNNING
+    elif is_parked_time(delivery.available_at):
+        progress = Progress.PAUSED
+    else:
+        untried = Progress.POSTPONED if delivery.last_error else Progress.WAITING
+        progress = Progress.RETRYING if delivery.attempts else untried
+        due = max(delivery.available_at, destination.not_before or delivery.available_at)
+    return Receiver(
+        destination.kind,
+        destination.name,
+        progress,
+        at=delivery.finished_at or delivery.last_attempted_at,
+        due_at=due,
+        attempts=delivery.attempts,
+        reason=delivery.last_error,
+        cause=delivery.last_cause,
+        destination=destination.pk,
+    )
+
+
+def _publishers(
+    row: OutboxMessage, known: Mapping[tuple[str, str], Receiver]
+) -> Iterator[Receiver]:
+    """Yield the publishers of the message's current route. A row does not store which ones it had."""
+    settings = outbox_settings()
+    route = settings.routes.route_for(row.topic)
+    if route is None or row.kind != route.kind or row.kind == Kind.DEBEZIUM:
+        return
+    direct = delivering_publishers(settings) if route.other_publishers else route.publishers
+    for name in route.publishers:
+        if ("publisher", name) in known:
+            yield known["publisher", name]
+        elif name in direct or row.status != Status.PUBLISHED:
+            yield _like_row("publisher", name, row)
+        else:
+            yield Receiver("publisher", name, Progress.UNKNOWN)
+
+
+def _like_row(kind: str, name: str, row: OutboxMessage) -> Receiver:
+    """Return a receiver that is in the state of the outbox row itself."""
+    state = state_of(row)
+    progress = Progress(state.value) if state.value in Progress.values else Progress.WAITING
+    if state is MessageState.IN_FLIGHT:
+        progress = Progress.RUNNING
+    is_due = progress in (Progress.WAITING, Progress.RETRYING)
+    due = row.available_at if is_due and not is_parked_time(row.available_at) else None
+    return Receiver(kind, name, progress, row.published_at, due, row.attempts)
+
+
+def _consumers(
+    row: OutboxMessage,
+    message: Message,
+    known: Mapping[tuple[str, str], Receiver],
+    failures: Mapping[str, StoredFailure],
+    letters: Sequence[StoredDeadLetter],
+) -> Iterator[Receiver]:
+    declared: dict[str, Consumer] = {}
+    handled: dict[str, datetime | None] = {}
+    run = None
+    with suppress(*_UNREADABLE):
+        declared = {each.name: each for each in all_consumers() if each.takes(row.topic)}
+    with suppress(*_UNREADABLE), in_tenant_of(message):
+        handled = _in_inbox(message, list(declared.values()))
+        if TASK_CONSUMER in declared:
+            runs = TaskRun.objects.using(alias_for(ProcessedMessage))
+            run = runs.filter(message_id=message.id).defer("return_value").first()
+    names = {*declared, *handled, *failures, *(name for kind, name in known if kind == "consumer")}
+    if NO_CONSUMER in failures and (handled or len(failures) > 1):
+        names.remove(NO_CONSUMER)  # The message has found a consumer since.
+    for name in sorted(names):
+        failure = failures.get(name)
+        if ("consumer", name) in known:
+            found = known["consumer", name]
+        elif name in handled:
+            found = Receiver("consumer", name, Progress.HANDLED, handled[name])
+        elif failure is not None:
+            found = _of_failure(failure, row, letters)
+        else:
+            unsent = Progress.WAITING if row.status == Status.PENDING else Progress.UNSENT
+            is_sent = row.status == Status.PUBLISHED
+            found = Receiver("consumer", name, Progress.UNKNOWN if is_sent else unsent)
+        if name == TASK_CONSUMER and run is not None:
+            found = _with_run(found, run)
+        yield replace(found, failure=failure)
+
+
+def _of_failure(
+    failure: StoredFailure, row: OutboxMessage, letters: Sequence[StoredDeadLetter]
+) -> Receiver:
+    """Return the state of a consumer whose last known attempt has failed."""
+    name, at = failure.consumer, failure.failed_at
+    found = Receiver("consumer", name, Progress.UNKNOWN, at)
+    if failure.outcome in Progress.values:
+        due = None if failure.delay is None else at + timedelta(seconds=failure.delay)
+        found = replace(found, progress=Progress(failure.outcome), due_at=due)
+    elif row.status != Status.PUBLISHED:  # The relay calls the consumer, and retries the row.
+        found = replace(_like_row("consumer", name, row), at=at)
+    # An operator may have dealt with the dead letter since.
+    if letters and all(each.status != DeadLetterStatus.DEAD for each in letters):
+        last = max(letters, key=lambda each: each.changed_at)
+        if last.changed_at > at:
+            found = Receiver("consumer", name, Progress(last.status), last.changed_at)
+    return replace(found, attempts=failure.attempt, reason=failure.reason, cause=failure.cause)
+
+
+def _with_run(found: Receiver, run: TaskRun) -> Receiver:
+    """Add what the result of a Django task knows. A task can end as failed without being retried."""
+    if run.status == "SUCCESSFUL":
+        return replace(found, progress=Progress.HANDLED, at=run.finished_at, due_at=None)
+    if run.status == "FAILED" and found.progress in (Progress.HANDLED, Progress.UNKNOWN):
+        reason = run.errors[-1].get("exception_class_path", "") if run.errors else ""
+        return replace(found, progress=Progress.DEAD, at=run.finished_at, reason=reason)
+    is_latest = found.at is None or run.last_attempted_at > found.at
+    if run.status == "RUNNING" and found.destination is None and is_latest:
+        return replace(found, progress=Progress.RUNNING, at=run.last_attempted_at, due_at=None)
+    return found
+
+
+def _in_inbox(message: Message, declared: Sequence[Consumer]) -> dict[str, datetime | None]:
+    """Return when each consumer has processed the message. An inbox in the cache stores no time."""
+    default = alias_for(ProcessedMessage)
+    consumers = {each.name: each for each in declared}
+    # Celery tasks and the callers of process_once() are not in the registry.
+    for name in _names_in_inbox(default):
+        with suppress(Exception):  # Other programs may write names that no consumer can have.
+            consumers.setdefault(name, Consumer(name=name, handler=_unused))
+    handled: dict[str, datetime | None] = {}
+    by_alias: dict[str, dict[str, str]] = {}
+    for each in consumers.values():
+        alias = inbox_alias(each)
+        by_alias.setdefault(alias, {})[inbox_name(each)] = each.name
+        if isinstance(inbox := inbox_for(alias, each.mode), InboxCache):
+            with suppress(Exception):  # Each cache backend raises its own errors when it is down.
+                if inbox.contains(inbox_name(each), message):
+                    handled[each.name] = None
+    for alias, names in by_alias.items():
+        if has_table(ProcessedMessage, alias):
+            rows = ProcessedMessage.objects.using(alias)
+            found = rows.filter(consumer__in=names, message_id=message.id)
+            handled |= {
+                names[name]: at for name, at in found.values_list("consumer", "processed_at")
+            }
+    return handled
+
+
+def _unused(message: Message) -> None:
+    """Stand in for the handler of a consumer that this process does not declare."""
+
+
+def _names_in_inbox(alias: str) -> Iterator[str]:
+    """Yield the names of consumers in the inbox, whose only index for a message id starts with the name.
+
+    Each name takes one step in that index, however many rows and tenants the consumer has.
+    """
+    if not has_table(ProcessedMessage, alias):
+        return
+    names = ProcessedMessage.objects.using(alias).order_by("consumer")
+    following = names
+    for _step in range(_MAX_NAMES):
+        stored = following.values_list("consumer", flat=True).first()
+        if stored is None:
+            return
+        name, has_tenant, _tenant = stored.partition("@")
+        if not name.startswith(_AT_WORK):
+            yield name
+        # "A" follows "@", so this skips the name's other tenants.
+        following = names.filter(consumer__gt=stored)
+        if has_tenant:
+            following = following.filter(consumer__gte=f"{name}A")
