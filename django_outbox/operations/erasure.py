@@ -79,7 +79,11 @@ _UNREACHED = {
 
 
 def install() -> None:
-    """Make erasures cover the outbox. Called when the app is ready and event types are known."""
+    """Register the outbox's messages with ``erase()`` and ``export_subject()``.
+
+    This also sets up the erasure event. It is called when the app is ready and event types are
+    known.
+    """
     erasure.register_place("outbox", Messages())
     for name, explanation in _UNREACHED.items():
         erasure.register_unreached(name, explanation)
@@ -96,10 +100,16 @@ def install() -> None:
 
 
 class Messages:
-    """The messages in the outbox, in every state. Deliveries refer to them and hold no payload."""
+    """Erases and exports a person's messages in the outbox, whatever their status is.
+
+    Deliveries need no change, because they refer to a message and hold no payload.
+    """
 
     def erase(self, person: Person, report: Erasure) -> None:
-        """Remove what the person's key does not protect from their messages."""
+        """Remove from the person's messages what would stay readable without their key.
+
+        That is the blind index tag, and each personal field that is not encrypted with that key.
+        """
         count = 0
         for message in _messages_of(person):
             count += _scrub(message, outbox_alias(), dry_run=report.dry_run) or report.had_key
@@ -167,7 +177,10 @@ def _tenant_of(message: OutboxMessage) -> str:
 
 
 def _subject_of(message: OutboxMessage) -> Subject | None:
-    """Return the person whom a message names. An older version may have declared no subject."""
+    """Return the person whom a message is about, or None if it has no valid id of a person.
+
+    If the message's schema version has no ``subject`` option, that of another version is used.
+    """
     declared = topic_subjects.get((message.topic, message.schema_version)) or next(
         (each for (topic, _), each in topic_subjects.items() if topic == message.topic), None
     )
@@ -177,7 +190,10 @@ def _subject_of(message: OutboxMessage) -> Subject | None:
 
 
 def _scrub(message: OutboxMessage, using: str, *, dry_run: bool) -> bool:
-    """Clear the message's tag and erase its readable personal fields. Return False if it has none."""
+    """Erase a message's index tag and the personal fields that a per-person key does not protect.
+
+    Return whether there was anything to erase. With ``dry_run``, nothing is written.
+    """
     __traceback_hide__ = True
     rows = OutboxMessage.objects.using(using).filter(pk=message.pk)
     payload = message.payload
@@ -207,7 +223,10 @@ def _is_unreadable(value: Any) -> bool:
 
 
 class LeftoverSource:
-    """Lets ``outbox_reencrypt`` clean the messages that were written during an erasure."""
+    """A ``Source`` with which ``outbox_reencrypt`` finishes erasures in the outbox.
+
+    An erasure misses messages that were being written while it ran.
+    """
 
     name = "django_outbox.outboxmessage.erased"
 
@@ -217,7 +236,7 @@ class LeftoverSource:
         return [home] if is_configured(home) and has_table(OutboxMessage, home) else []
 
     def census(self, using: str) -> Census:
-        """Return no counts, because the source of the payloads counts these messages."""
+        """Return empty counts, because another ``Source`` counts the keys that payloads use."""
         return Census()
 
     def remaining(self, task: Task) -> int:
@@ -231,7 +250,7 @@ class LeftoverSource:
                 return left
 
     def step(self, task: Task, after: Any) -> Step:
-        """Clean the next batch."""
+        """Erase what is still readable of erased persons in the next batch of messages."""
         rows = OutboxMessage.objects.using(task.using).filter(pk__gt=after or 0).order_by("pk")
         batch = list(rows.filter(topic__in={topic for topic, _ in topic_subjects})[: task.limit])
         by_tenant: dict[str, list[OutboxMessage]] = defaultdict(list)
@@ -280,13 +299,17 @@ def declare_erasure_event() -> str:
 
 
 def send_erasure_event(subject: Subject, key_id: str, **kwargs: Any) -> None:
-    """Enqueue the erasure event, if the settings name its topic. Receives ``subject_erased``."""
+    """Enqueue an event that announces an erasure, if ``OUTBOX["ERASURE_TOPIC"]`` is set.
+
+    This is a receiver of the signal ``subject_erased``.
+    """
     if topic := declare_erasure_event():
         with database_for(outbox_alias()).atomic():
             enqueue(
                 topic,
                 {"kind": subject.kind, "id": subject.id},
-                # An erasure that is repeated after a restore is a duplicate for every consumer.
+                # Derive the message id from the key id, so that consumers skip the event as a
+                # duplicate if the erasure is repeated after a restore.
                 message_id=UUID(key_id, version=4),
                 on_conflict="ignore",
             )
