@@ -32,9 +32,10 @@ class Report:
 def audited(
     action: str, selection: str, request: HttpRequest | None = None, *, dry_run: bool = False
 ) -> Iterator[Report]:
-    """Announce the action that runs in this block. Without a request, it belongs to a command.
+    """Run the block as an audited action, and yield a ``Report`` for it to fill in.
 
-    A dry run is not announced.
+    This sends ``action_starting``, except in a dry run. ``request`` is the admin request, or None
+    for a management command.
     """
     report = Report(action, selection)
     with ExitStack() as stack:

@@ -101,7 +101,10 @@ class Command(BaseCommand):
             self.stdout.write(f"  {place}: {count:,}")
 
     def again(self, *, dry_run: bool) -> int:
-        """Make the database and the journal agree, and return the number of repeated erasures."""
+        """Repeat the erasures that a restore has undone, and return their number.
+
+        Erasures that are missing from the erasure journal are also added to it.
+        """
         repeated = added = 0
         for report in erase_again(dry_run=dry_run):
             self.show(report)
