@@ -267,8 +267,7 @@ def refuse_shared_keys(ring: Keyring, others: Collection[Keyring]) -> None:
         if shared:
             kid = next(key.kid for key in ring if key.fingerprint in shared)
             raise KeyringError(
-                f"is in the keyring {other.name!r} too. Use different keys for encryption and"
-                " for blind indexes.",
+                f"is in the keyring {other.name!r} too. Use different keys for each keyring.",
                 cause="shared",
                 kid=kid,
                 place=ring.name,

@@ -226,6 +226,9 @@ def _changes(old: Any, new: Any, pointer: str) -> Iterator[str]:
         elif keyword not in new:
             yield f"{at}: removed"
         elif keyword in _NAMED:
+            if keyword != "$defs":  # A definition has no effect until something refers to it.
+                for name in sorted(set(new[keyword]) - set(old[keyword])):
+                    yield f"{at}/{escape_step(name)}: added"
             yield from _named_changes(old[keyword], new[keyword], at)
         else:
             yield from _changes(old[keyword], new[keyword], at)

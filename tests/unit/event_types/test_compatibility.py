@@ -66,3 +66,12 @@ def test_a_new_member_breaks_consumers_of_a_closed_schema():
 def test_a_version_may_be_added_but_not_removed():
     assert breaking_changes({"a.b": {"1": SCHEMA}}, {"a.b": {"1": SCHEMA, "2": {}}}) == []
     assert "removed" in breaking_changes({"a.b": {"1": SCHEMA}}, {})[0]
+
+
+@pytest.mark.parametrize(
+    ("keyword", "count"), [("patternProperties", 1), ("dependentSchemas", 1), ("$defs", 0)]
+)
+def test_a_new_entry_is_a_breaking_change_if_it_restricts_payloads(keyword, count):
+    old = {keyword: {"a": {"type": "object"}}}
+    new = {keyword: {**old[keyword], "b": {"type": "object"}}}
+    assert len(breaking_changes({"t": {"1": old}}, {"t": {"1": new}})) == count
