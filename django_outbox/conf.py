@@ -61,7 +61,7 @@ class OutboxSettings:
     wakeup: Literal["auto", "notify", "poll"] = "auto"
     publish_on_commit: bool = False
     show_error_details: bool | None = None
-    """None means that ``DEBUG`` decides."""
+    """Whether logs and stored errors include exception messages. If None, ``DEBUG`` decides."""
     retry: RetryPolicy = field(default_factory=RetryPolicy)
     unroutable_timeout: timedelta = timedelta(days=1)
     breaker_cap: timedelta = timedelta(seconds=30)
@@ -74,7 +74,7 @@ class OutboxSettings:
     celery: CelerySettings = field(default_factory=CelerySettings)
     mail: MailSettings = field(default_factory=MailSettings)
     topology: Any = field(default_factory=dict)
-    """The unparsed value of the setting. rabbitmq/topology.py parses it."""
+    """The unparsed value of ``OUTBOX["TOPOLOGY"]``. rabbitmq/topology.py parses it."""
 
     @property
     def outage(self) -> RetryPolicy:
@@ -129,12 +129,17 @@ def add_route(route: Route, publisher: PublisherConfig) -> None:
 
 
 AddedRoutes: TypeAlias = Callable[[], Mapping[Route, PublisherConfig]]
-#: Functions that derive such routes from other Django settings, and the names of those settings.
+#: Functions that compute further routes from Django settings other than ``OUTBOX``, such as the
+#: routes for e-mail. Each function maps to the names of the settings that it reads.
 _derived: dict[AddedRoutes, tuple[str, ...]] = {}
 
 
 def derive_routes(derive: AddedRoutes, *setting_names: str) -> None:
-    """Add the routes that ``derive`` returns. It is called again after one of these settings has changed."""
+    """Register a function that computes additional routes from other Django settings.
+
+    ``derive`` is called when the outbox settings are read, and again after one of the settings in
+    ``setting_names`` has changed.
+    """
     _derived[derive] = setting_names
     _read.cache_clear()
 
@@ -180,7 +185,11 @@ def _is_task_backend(path: object) -> bool:
 
 
 def task_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
-    """Return a task backend's ``SEAL`` option, and the problems found in its options."""
+    """Validate a task backend's ``OPTIONS``.
+
+    Return whether its ``SEAL`` option turns encryption on, and a (problem, hint) pair for each
+    error.
+    """
     container = SettingsReader({"OPTIONS": options}, f"TASKS[{alias!r}]")
     reader = container.section("OPTIONS", '{"SEAL": True}')
     seal = reader.read("SEAL", flag, False)

@@ -17,9 +17,9 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name, where_raised
 from django_outbox.text import printable, shortened
 
-#: Characters of an exception's message that are shown.
+#: The maximum number of characters of an exception's message that are shown.
 _MAX_MESSAGE: Final = 4000
-#: Exceptions of a chain or a group that a traceback shows.
+#: The maximum number of chained or grouped exceptions that a traceback shows.
 _MAX_EXCEPTIONS: Final = 20
 #: Bytes of a traceback that ``full_traceback()`` returns.
 MAX_TRACEBACK: Final = 12_000
@@ -27,7 +27,10 @@ _HEADING: Final = "Traceback (most recent call last):"
 
 
 def shows_details() -> bool:
-    """Return ``OUTBOX["SHOW_ERROR_DETAILS"]``, which defaults to ``DEBUG``."""
+    """Return whether logs and stored errors may include the messages of exceptions.
+
+    This is ``OUTBOX["SHOW_ERROR_DETAILS"]``, which defaults to ``DEBUG``.
+    """
     try:
         chosen = outbox_settings().show_error_details
     except ImproperlyConfiguredOutbox:
@@ -36,7 +39,10 @@ def shows_details() -> bool:
 
 
 def error_message(error: BaseException) -> str:
-    """Return the exception's message as one line, or an empty string if details are hidden."""
+    """Return the exception's message as one line of safe text.
+
+    Return an empty string unless ``OUTBOX["SHOW_ERROR_DETAILS"]`` allows exception messages.
+    """
     return _message(error) if shows_details() else ""
 
 
@@ -49,12 +55,19 @@ def _message(error: BaseException) -> str:
 
 
 def error_summary(error: BaseException) -> str:
-    """Return ``KeyError: 'currency'``, or only ``KeyError`` if details are hidden."""
+    """Return the exception's class name and message, such as ``KeyError: 'currency'``.
+
+    The message is left out unless ``OUTBOX["SHOW_ERROR_DETAILS"]`` allows it.
+    """
     return ": ".join(filter(None, (class_name(error), error_message(error))))
 
 
 def error_traceback(error: BaseException) -> str:
-    """Return the traceback. If details are shown, it includes messages, notes, causes and groups."""
+    """Return the exception's traceback as text.
+
+    Exception messages, notes, chained exceptions and the exceptions in a group are included only if
+    ``OUTBOX["SHOW_ERROR_DETAILS"]`` allows them.
+    """
     if not shows_details():
         return "\n".join(_own_lines(error, class_name(error)))
     return "\n".join(_chained_lines(error, set()))

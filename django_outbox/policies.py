@@ -70,7 +70,11 @@ class ConsumerSettings:
     cache: str = "default"
     """The alias in ``CACHES`` to use if ``seen_in`` is ``"cache"``."""
     dead_letters_in: Literal["broker", "table"] = "broker"
-    """With ``"table"``, consumer processes move the brokers' dead letters to the database."""
+    """Where dead letters are kept.
+
+    With ``"broker"``, they stay in the broker's dead-letter queues. With ``"table"``, consumer
+    processes move them to the database.
+    """
     consumer_timeout: timedelta = timedelta(minutes=30)
     """How long RabbitMQ waits for an acknowledgement. It mirrors RabbitMQ's setting of this name.
     """
@@ -81,7 +85,11 @@ class CelerySettings:
     """The ``OUTBOX["CELERY"]`` setting: which task calls use the outbox, and how they are stored."""
 
     outside_transaction: Literal["send", "enqueue", "error"] = "send"
-    """What to do when a task is called outside a transaction."""
+    """What to do when a Celery task is called outside a transaction.
+
+    ``"send"`` sends it directly to the broker, ``"enqueue"`` writes it to the outbox anyway, and
+    ``"error"`` raises an exception.
+    """
     exclude: tuple[str, ...] = ()
     """Name patterns of the tasks that Celery sends directly, without the outbox."""
     seal: bool = False
@@ -99,7 +107,8 @@ class MailSettings:
 
 
 _random = random.SystemRandom()
-#: A scheduled delay is extended by a random fraction up to this, so that retries spread out.
+#: The largest random extension of a delay from a ``retry`` list, as a fraction of that delay. It
+#: keeps messages that failed together from being retried together.
 SCHEDULE_JITTER = 0.1
 
 

@@ -201,7 +201,11 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 
 
 def _tabs(stores: AllDeadLetters, current: str) -> dict[str, int | None]:
-    """Count each queue's dead letters. Omit a broker's queue if all of them have been moved to the table."""
+    """Return the number of dead letters for each queue that gets a tab on the page.
+
+    An empty queue on a broker gets no tab if dead letters are moved to the database, unless it is
+    the current one.
+    """
     return {
         queue: number
         for queue, number in stores.count(stores.queues()).items()
@@ -277,7 +281,9 @@ def _by_ids(chosen: list[str]) -> Selection:
 
 
 def _until(filters: Selection, shown_at: str) -> Selection:
-    """Return the dead letters that matched the page's filters at the time when it was shown."""
+    """Return a selection of the dead letters that matched the page's filters when the page was
+    shown.
+    """
     try:
         until = datetime.fromisoformat(shown_at).astimezone(UTC)
     except (ValueError, OverflowError):

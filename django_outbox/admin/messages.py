@@ -274,7 +274,7 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
 
 # The detail page of a message: its timeline, its masked payload and the message that blocks it.
 
-#: The states in which something can be done about the last error.
+#: The message states for which the detail page shows advice about the last error.
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
 
 
@@ -376,7 +376,7 @@ def _aggregate_query(message: OutboxMessage) -> str:
     )
 
 
-#: Characters of an error that the list shows; the message's page has the whole text.
+#: The number of characters of an error that the list shows. The message's page has the whole text.
 _ERROR_SHOWN = 80
 
 

@@ -34,7 +34,7 @@ _REASON_HELP = gettext_lazy("Other operators see the reason. Do not include pers
 
 
 class ResumeForm(forms.Form):
-    """The optional reason for ending a pause."""
+    """The form that confirms the end of a pause, and asks for an optional reason."""
 
     reason = forms.CharField(
         label=gettext_lazy("Reason"),
@@ -46,7 +46,7 @@ class ResumeForm(forms.Form):
 
 
 class PauseForm(forms.Form):
-    """What to pause, why, and for how long."""
+    """The form that asks which topic, consumer or queue to pause, why, and for how long."""
 
     kind = forms.ChoiceField(label=gettext_lazy("What"), choices=PauseKind.choices)
     name = forms.CharField(
@@ -74,7 +74,10 @@ class PauseAdmin(ReadOnlyAdmin[Pause]):
     """Lists the active pauses. Pausing and resuming need the permission ``operate_pause``."""
 
     def get_urls(self) -> list[URLPattern]:
-        """Return the three pages. A pause has no page of its own, because the list shows all of it."""
+        """Return the URL patterns for listing pauses, creating one and resuming one.
+
+        A pause has no detail page, because the list shows all of its fields.
+        """
         return [
             self.extra_path("", list_page, "changelist"),
             self.extra_path("new/", pause_page, "new"),
@@ -82,7 +85,9 @@ class PauseAdmin(ReadOnlyAdmin[Pause]):
         ]
 
     def has_view_permission(self, request: HttpRequest, obj: Pause | None = None) -> bool:
-        """Return whether the user may view pauses. Whoever may pause must also see them."""
+        """Return whether the user may view pauses. The permission to pause and resume includes
+        that.
+        """
         return self.may(request, "view") or self.may(request, "operate")
 
 
@@ -111,7 +116,7 @@ def _address(site: PauseAdmin, button: Button | None) -> str:
 
 
 def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
-    """Ask what to pause and why, and then pause it."""
+    """Show the form for pausing a topic, a consumer or a queue, and create the pause on POST."""
     if not site.may(request, "operate"):
         raise PermissionDenied
     form = PauseForm(request.POST if request.method == "POST" else None, initial=request.GET.dict())
@@ -138,7 +143,7 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
 
 
 def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse:
-    """Show who paused this and why, and end the pause after a confirmation."""
+    """Show a pause with a confirmation form, and end the pause on POST."""
     if not site.may(request, "operate"):
         raise PermissionDenied
     stored = next((each for each in active_pauses() if each.pk == pk), None)

@@ -118,7 +118,10 @@ def attempt(consumer: Consumer, message: Message) -> Result:
 
 
 def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition:
-    """Apply the consumer's retry policy to the result, and log and return the disposition."""
+    """Decide whether to acknowledge, retry, postpone or dead-letter a message after an attempt.
+
+    The consumer's retry policy is applied to ``result``. The decision is logged and returned.
+    """
     if isinstance(result, Processed):
         if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
             logger.debug(
@@ -244,7 +247,10 @@ class AttemptRecord:
     message: Message = field(repr=False)
     consumers: Sequence[Consumer]
     name: str
-    """The value of the row's ``consumer`` column. Each queue or task has its own record."""
+    """The name of the queue or task on which the attempt was made.
+
+    It is stored in the ``consumer`` column of the inbox row that records the attempt.
+    """
     is_kept: bool = False
     """Whether the record of a crashed attempt is kept until the next attempt or until pruning.
 
@@ -345,7 +351,8 @@ class AttemptRecord:
             return False
 
     def _may_be_at_work(self, consumers: Sequence[Consumer]) -> bool:
-        """Return whether a consumer with ``mode="seen"`` may still be running the attempt.
+        """Return whether another worker may still be running the handler of a ``mode="seen"``
+        consumer.
 
         Such a consumer holds no lock, so it counts as running until the consumer timeout has
         passed.
@@ -508,7 +515,7 @@ class _Batch:
 
     @property
     def has_outage(self) -> bool:
-        """Whether messages were left unprocessed because a service is down."""
+        """Whether messages were left unprocessed because a database or a key provider is down."""
         return self._outage is not None
 
     def process_all(self, received: Sequence[_BatchItem]) -> None:
@@ -599,7 +606,10 @@ class _Batch:
         return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
     def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
-        """Store each aggregate's highest sequence, and return the messages that ``drop_stale`` keeps."""
+        """Drop the outdated messages if the consumer has ``drop_stale``, and return the others.
+
+        The highest sequence number of each aggregate is stored for later comparisons.
+        """
         if not self.declared.drop_stale or not new:
             return new
         messages = [each.message for each in new]

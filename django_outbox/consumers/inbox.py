@@ -69,7 +69,8 @@ from django_outbox.tenants import (
     unscoped,
 )
 
-#: The column sizes. A longer value could not be stored in full, and so could not be compared.
+#: The lengths of the inbox's text columns. A message with a longer value is refused, because the
+#: value could not be stored in full.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
 
 
@@ -272,9 +273,9 @@ def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
 # aggregate. It only increases, and it is updated in the handler's transaction. The row stays locked
 # until that transaction ends, so two messages of one aggregate never run concurrently.
 
-#: The maximum length of a cursor's aggregate type.
+#: The length of the column ``AggregateCursor.aggregate_type``.
 _TYPE_LENGTH = 100
-#: The initial value of a new cursor. It is lower than any real sequence number.
+#: The initial sequence of a new ``AggregateCursor`` row. It is lower than any real sequence number.
 _BEFORE_FIRST = -(2**63)
 
 
@@ -296,7 +297,10 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
 
 
 def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[bool]:
-    """Apply ``advance`` to each message in order, using a fixed number of SQL statements.
+    """Return, for each message, whether its sequence is the highest so far for its aggregate.
+
+    The new highest sequences are stored. This is the same as calling ``advance`` for each message
+    in order, but needs only a fixed number of SQL statements.
 
     Rows are always created and locked in sorted order, so that two batches with common aggregates
     cannot deadlock.
@@ -484,11 +488,11 @@ def forget(declared: Consumer, messages: Sequence[Message]) -> None:
 
 
 def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) -> set[UUID]:
-    """Return the ids of the messages that the inbox has recorded under their ``unbound_id``.
+    """Return the ids of the messages that an older release has recorded as processed.
 
-    Older releases wrote such rows, with ids that do not depend on the event's source. Until it is
-    pruned, such a row marks any message with the same ``unbound_id`` and topic as processed. No
-    query is made if none of the messages has an ``unbound_id``.
+    Older releases stored ``Message.unbound_id`` in the inbox, which does not depend on the event's
+    source. Until it is pruned, such a row marks any message with the same ``unbound_id`` and topic
+    as processed. No query is made if none of the messages has an ``unbound_id``.
     """
     unbound = {each.id: (each.unbound_id, each.topic) for each in messages if each.unbound_id}
     if not unbound:

@@ -23,7 +23,8 @@ _random = random.SystemRandom()
 
 #: The maximum length of a failure reason that is sent in a header.
 MAX_REASON = 800
-#: During an outage, use the retry delay of this attempt number. By default, that is up to 8 s.
+#: During an outage, a message waits at least as long as it would after this many failed attempts.
+#: By default, that is up to 8 s.
 _OUTAGE_ATTEMPTS = 4
 
 
@@ -100,14 +101,17 @@ class Failed:
     delay: timedelta | None = None
     """The delay that the handler asked for. It is only set for ``Failure.POSTPONED``."""
     details: str = field(default="", compare=False, repr=False)
-    """The exception's message, if the settings show it. It is kept out of ``reason``, which goes into headers."""
+    """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it.
+
+    It is separate from ``reason``, because ``reason`` is sent to brokers in headers.
+    """
     specific_cause: Cause | None = field(default=None, compare=False, repr=False)
     report: ErrorReport | None = field(default=None, compare=False, repr=False)
     """The exception, for the admin. It is None if the attempt failed without one."""
 
     @property
     def cause(self) -> Cause:
-        """Return the code that is stored for this failure."""
+        """Return the ``Cause`` code of this failure, which is stored with the message."""
         return self.specific_cause or _CAUSES[self.failure]
 
     @property
@@ -234,9 +238,10 @@ _WINDOW: Final = 20
 
 
 class Prefetch:
-    """Calculates how many unacknowledged messages a broker may deliver from each queue.
+    """Chooses a prefetch count at which all prefetched messages are handled before they time out.
 
-    This number, the prefetch count, depends on the measured run time of the handlers.
+    The prefetch count is the number of unacknowledged messages that the broker may deliver from
+    each queue. It is computed from the measured run time of the handlers.
     """
 
     def __init__(self, wanted: int, queues: int, timeout: float) -> None:
@@ -254,7 +259,11 @@ class Prefetch:
 
     @property
     def fitting(self) -> int:
-        """Return the largest prefetch count that suits the measured run time, but at least 1."""
+        """Return the largest prefetch count whose messages can be handled in half the broker's
+        timeout.
+
+        The result is at least 1, and at most the configured count.
+        """
         if not self.seconds:
             return self._wanted
         fits = int(_TARGET_SHARE * self._timeout / self.seconds / self._queues)

@@ -1,4 +1,7 @@
-"""The database as a ``Source``: its items are the deliveries that a ``Dispatcher`` claims."""
+"""The ``Source`` through which a worker receives messages from the database transport.
+
+Each received message is a delivery that a ``Dispatcher`` has claimed.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ from django_outbox.transports import Incoming, Source, SourceMisconfigured, Sour
 
 __all__ = ["DatabaseSource", "running_delivery", "write_with_settle"]
 
-#: Deliveries that have not started this many seconds after their claim are released to other workers.
+#: If a claimed delivery has not started after this many seconds, because earlier handlers are slow,
+#: it is released to other workers.
 LONGEST_HOLD: Final = 0.5
 #: The seconds between two checks of the leases by the background thread.
 _KEEPER_INTERVAL: Final = 0.25
@@ -41,23 +45,26 @@ _KEEPER_INTERVAL: Final = 0.25
 class _State(Enum):
     CLAIMED = auto()
     STARTING = auto()
-    """The start has been written, but it is unknown whether it was committed."""
+    """The delivery was marked as started, but it is not yet known whether that was committed."""
     STARTED = auto()
-    """The start is committed, and the handler has not been called yet."""
+    """The delivery's started mark is committed, but its handler has not been called yet."""
     RUNNING = auto()
     DONE = auto()
-    """The delivery was settled in the transaction of its handler."""
+    """The delivery was marked as done in the transaction of its handler, which has committed."""
     LOST = auto()
 
 
 @dataclass(slots=True, eq=False)
 class _Held:
-    """A claimed delivery and what this worker has done with it."""
+    """A delivery that this worker has claimed, and how far the worker has got with it."""
 
     delivery: ClaimedDelivery
     state: _State = _State.CLAIMED
     needs_undo: bool = False
-    """Whether a start may be stored that has to be taken back if the delivery is released."""
+    """Whether the delivery may be marked as started in the database.
+
+    If the worker releases the delivery, it must remove that mark, so that no attempt is counted.
+    """
     was_called: bool = False
     result: Statement | None = None
 
@@ -73,9 +80,12 @@ def running_delivery(message: Message) -> ClaimedDelivery | None:
 
 
 def write_with_settle(statement: Statement) -> None:
-    """Run the statement at the end of the running handler's transaction, which must be in the outbox's database.
+    """Schedule a SQL statement to run just before the current handler's transaction commits.
 
-    On PostgreSQL it is prepared, and shares its round trip with the statement that settles the delivery.
+    That transaction must be in the outbox's database.
+
+    On PostgreSQL it is prepared, and shares its round trip with the statement that marks the
+    delivery as done.
     """
     running = _running.get()
     if running is None:
@@ -84,7 +94,7 @@ def write_with_settle(statement: Statement) -> None:
 
 
 class DatabaseSource(Source):
-    """Receives deliveries from the database for one thread.
+    """The ``Source`` that gives one worker thread its messages from the table of deliveries.
 
     Each ``fetch()`` is one claim of one consumer's deliveries. While a handler runs, a background thread extends
     its lease and releases the deliveries that wait behind it.
@@ -114,10 +124,13 @@ class DatabaseSource(Source):
         self._lease = settings.lease.total_seconds()
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._lock = threading.Lock()
-        """Guards the four attributes below against the background thread. No query runs under it."""
+        """A lock for the four attributes below, which the thread that extends leases also uses.
+
+        No query runs while it is held.
+        """
         self._claim: Claim | None = None
         self._held: dict[_Held, None] = {}
-        """The deliveries of the claim that are neither settled nor lost, in order."""
+        """The claimed deliveries that this worker has neither finished nor given up, in order."""
         self._to_release: list[_Held] = []
         self._extended = 0.0
         self._called = 0.0
@@ -130,14 +143,21 @@ class DatabaseSource(Source):
 
     @property
     def busy_with(self) -> tuple[str, float] | None:
-        """Return the consumer whose handler is running and for how many seconds. Any thread may ask."""
+        """Return the name of the consumer whose handler is running and its seconds so far, or None.
+
+        Any thread may read this property.
+        """
         claim = self._claim
         if claim is None or not self._held or self._called < claim.began:
             return None
         return claim.consumer.name, monotonic() - self._called
 
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
-        """Claim deliveries of the consumer whose turn it is."""
+        """Claim up to ``limit`` due deliveries of one consumer, waiting up to ``timeout`` seconds
+        for some.
+
+        The dispatcher chooses the consumer, so that all consumers get a fair share of the time.
+        """
         self._end_suspect_turn()
         skip = self._skipping()
         if len(skip) == len(self._dispatcher.consumers):
@@ -179,7 +199,10 @@ class DatabaseSource(Source):
         ]
 
     def decode(self, item: Incoming) -> Message:
-        """Return the message that was read with the claim."""
+        """Return the delivery's message, which was loaded from the outbox when it was claimed.
+
+        :raises MalformedMessage: If the message is no longer in the outbox.
+        """
         if item.message is None:
             raise MalformedMessage("message", "is no longer in the outbox")
         return item.message.identified()
@@ -189,18 +212,28 @@ class DatabaseSource(Source):
         return item.handle.state is _State.LOST
 
     def waits_for_database(self, alias: str) -> bool:
-        """Return False for a consumer's other database, whose outage must not delay other consumers."""
+        """Return whether the worker should stop handling messages while the database ``alias`` is
+        down.
+
+        That is true only for the outbox's database. The outage of a database that only some
+        consumers use must not delay the other consumers.
+        """
         return alias == self._database.alias
 
     def start(self, items: Sequence[Incoming]) -> None:
-        """Commit that the handler starts, unless the previous handler's transaction has done so."""
+        """Mark the deliveries as started and commit, so that a crash in the handler can be
+        detected.
+
+        A delivery is skipped if the previous handler's transaction has already marked it.
+        """
         held: list[_Held] = [each.handle for each in items]
         if items[0].crashed and not self._has_suspect_turn:
             self._has_suspect_turn = self._dispatcher.suspect_turn.acquire(timeout=self._lease)
         now = monotonic()
         with self._lock:
             claim = self._claim
-            # A priority or another consumer may be waiting, so a claim that has become slow is cut short.
+            # More urgent deliveries or other consumers may be waiting. So if the claim has taken
+            # too long, release its deliveries that have not started.
             if claim and claim.began < self._called and now > claim.began + LONGEST_HOLD:
                 self._lose([each for each in self._held if each.state is _State.CLAIMED])
             new = [each for each in held if each.state in (_State.CLAIMED, _State.STARTING)]
@@ -218,7 +251,10 @@ class DatabaseSource(Source):
         _running.set(held[0] if len(held) == 1 else None)
 
     def record_duration(self, seconds: float, messages: int) -> None:
-        """Note the handler's time, which decides the size of the next claim and whose turn it is."""
+        """Record how long the handler took.
+
+        The dispatcher uses this to choose the next consumer and the size of the next claim.
+        """
         _running.set(None)
         self._end_suspect_turn()
         if self._claim:
@@ -255,7 +291,11 @@ class DatabaseSource(Source):
         return is_held
 
     def _take_following(self) -> _Held | None:
-        """Return the next delivery if the current transaction can start it, which saves a commit."""
+        """Return the next claimed delivery if the current transaction can mark it as started, or
+        None.
+
+        Doing so saves one commit for that delivery.
+        """
         claim = self._claim
         if claim is None or claim.consumer.batch or monotonic() > claim.began + LONGEST_HOLD:
             return None
@@ -289,7 +329,9 @@ class DatabaseSource(Source):
         self._settled(held, blocks=not is_held)
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
-        """Make the delivery due again after the delay. Its successors stay blocked."""
+        """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay
+        blocked.
+        """
         delivery = item.handle.delivery
         if failures == delivery.failures:
             delay = self._dispatcher.postponement(delivery, delay)
@@ -315,7 +357,10 @@ class DatabaseSource(Source):
             self._release_lost()
 
     def close(self) -> None:
-        """Release what is still held and end the background thread. The source can be used again."""
+        """Release all unfinished deliveries, and stop the thread that extends their leases.
+
+        The source can be used again afterwards.
+        """
         _running.set(None)
         self._end_suspect_turn()
         self._database.prepare_inbox(is_on=False)
@@ -352,7 +397,11 @@ class DatabaseSource(Source):
         ]
 
     def _lose(self, held: Sequence[_Held]) -> None:
-        """Mark the deliveries and their successors for release. The caller holds the lock."""
+        """Give up these deliveries and the later claimed deliveries of the same aggregates.
+
+        They are not handled, and ``_release_lost()`` ends their leases later. The caller must hold
+        ``_lock``.
+        """
         for each in (*held, *self._successors(held)):
             if each in self._held and each.state is not _State.DONE:
                 del self._held[each]
@@ -360,7 +409,11 @@ class DatabaseSource(Source):
                 self._to_release.append(each)
 
     def _release_lost(self) -> None:
-        """Release the lost deliveries. Those that are locked or meet an error are kept for the next call."""
+        """End the leases of the deliveries that this worker has given up, so that others can claim
+        them.
+
+        If a delivery is locked or a database error occurs, the next call tries again.
+        """
         if not self._to_release:
             return
         with self._lock:

@@ -42,9 +42,11 @@ _IDLE_SECONDS = 1.0
 
 
 class MailPublisher(InProcessPublisher):
-    """Sends mail one at a time, in the relay's own thread, so that the relay extends the lease of a slow one.
+    """The publisher that sends the e-mail stored in the outbox through the project's real mail
+    backend.
 
-    The outbox adds this publisher to the settings by itself, once for each mailer.
+    It sends one mail at a time in the relay's own thread, so that the relay extends the lease if a
+    mail is slow. You do not configure it: one is added automatically for each mailer.
     """
 
     option_names = ("MAILER",)
@@ -65,7 +67,9 @@ class MailPublisher(InProcessPublisher):
         self._closing: threading.Timer | None = None
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send each mail. After the server has turned out to be down, the rest is not tried."""
+        """Send each mail, and return its receipt. If the server is down, the remaining mails are
+        not tried.
+        """
         receipts: list[Receipt] = []
         is_down = False
         with self._lock:

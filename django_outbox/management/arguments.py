@@ -267,7 +267,7 @@ class MessageGroup(NamedTuple):
     status: str
     topic: str
     error: str
-    """The first line of the last error, or its beginning."""
+    """The beginning of the first line of the messages' last error."""
 
 
 class ActionCommand(OutboxCommand):
@@ -346,11 +346,18 @@ class ActionCommand(OutboxCommand):
     def groups(
         self, found: Counter[MessageGroup], options: dict[str, Any]
     ) -> Counter[MessageGroup]:
-        """Return the number of messages in each group that the command would change."""
+        """Return the counts that ``--dry-run`` shows for each group of matching messages.
+
+        By default these are the counts in ``found``. A subclass can leave out groups that it would
+        skip.
+        """
         return found
 
     def _mention_dead_deliveries(self, selection: Selection) -> None:
-        """Name the command for dead deliveries, whose messages are published and so are not selected."""
+        """Tell the user to run ``outbox_dead_letters`` if dead deliveries match the same filters.
+
+        This command does not change them, because their messages count as published.
+        """
         if Status.DEAD not in selection.statuses or not uses_deliveries(outbox_settings()):
             return
         if selection.aggregate_type or selection.aggregate_id or selection.correlation_id:

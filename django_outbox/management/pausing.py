@@ -69,7 +69,10 @@ class PauseCommand(OutboxCommand):
             self.run(target, replace(actor, name=options["by"] or actor.name), options)
 
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
-        """Do the command's work. ``target`` has at most one entry, the keyword argument that names it."""
+        """Pause or resume the target. Subclasses implement this method.
+
+        ``target`` is empty or has one entry, such as ``{"topic": "invoice.*"}``.
+        """
         raise NotImplementedError
 
     def listing(self) -> Iterator[str]:

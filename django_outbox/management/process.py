@@ -54,7 +54,10 @@ def positive(text: str) -> int:
 
 
 def task_consumer(queues: Sequence[str]) -> Consumer:
-    """Return the consumer that runs Django tasks. Raise ``CommandError`` if no backend has one of the queues."""
+    """Return the consumer that runs Django tasks.
+
+    :raises CommandError: If no task backend uses the outbox, or if one of ``queues`` is unknown.
+    """
     if not is_registered(TASK_CONSUMER):
         raise CommandError(
             "--tasks needs a backend 'django_outbox.django_tasks.OutboxBackend' in the setting TASKS."

@@ -44,16 +44,17 @@ from django_outbox.models import (
 )
 from django_outbox.operations.dead_letter_content import content_of, encrypts, raw_in
 
-#: The number of rows read per query, and decrypted per key in a sample. Responses can be large.
+#: The number of rows that one query reads, and the most values that are decrypted to test one key.
+#: It is small because responses can be large.
 _CHUNK = 100
 
 
 class _AnswerSource(ABC):
-    """The values of one JSON column, for the key management commands."""
+    """Lets the key management commands count, test and re-encrypt the values of one JSON column."""
 
     model: type[Model]
     column: str
-    #: The rows that have a value.
+    #: A filter for the rows that have a value in the column.
     finished: Q
     marker: str = ENCRYPTED
 
@@ -71,7 +72,7 @@ class _AnswerSource(ABC):
 
     @abstractmethod
     def encrypted(self, row: Any) -> dict[str, Any]:
-        """Return the column values that store the row's value under the primary key."""
+        """Encrypt the row's value with the keyring's primary key, and return the new column values."""
 
     def databases(self) -> Iterable[str]:
         """Return the aliases of the databases that have the table."""
@@ -105,7 +106,10 @@ class _AnswerSource(ABC):
         return sum(kid != keyring().primary.kid for _, kid in self._all_kids(task.using))
 
     def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the next batch."""
+        """Re-encrypt the next batch of rows, starting after the primary key ``after``.
+
+        Return the counts, and the position at which the following batch starts.
+        """
         limit = min(task.limit, _CHUNK)
         end, batch = self._kids(task.using, after, limit)
         outdated = [pk for pk, kid in batch if kid != keyring().primary.kid]
@@ -143,7 +147,10 @@ class _AnswerSource(ABC):
                 return
 
     def _kids(self, using: str, after: Any, limit: int) -> tuple[Any, list[tuple[Any, str]]]:
-        """Return where the next batch starts, and the primary key and key id of each row in this one.
+        """Read the next batch of rows, and find out which encryption key each of them uses.
+
+        Return the position of the following batch, or None, and a (row id, key id) pair for each
+        row.
 
         The key id is empty if the value is damaged, or is plaintext that should be encrypted.
         """
@@ -167,57 +174,67 @@ def _kid_of(token: str | None) -> str:
 
 
 class ResponseSource(_AnswerSource):
-    """The responses that ``@idempotent_request`` has stored."""
+    """Lets the key management commands process the responses that ``@idempotent_request`` has
+    stored.
+    """
 
     model, column, finished = StoredResponse, "headers", Q(status_code__isnull=False)
 
     def is_on(self) -> bool:
-        """Return ``SEAL_RESPONSES``."""
+        """Return whether stored responses should be encrypted, which ``OUTBOX["SEAL_RESPONSES"]``
+        decides.
+        """
         return outbox_settings().seal_responses
 
     def read(self, row: Any) -> Any:
-        """Return the headers and the body."""
+        """Return the stored response's headers and body, decrypted if necessary."""
         return response_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
-        """Return the new values of ``headers`` and ``body``."""
+        """Encrypt the response with the current key, and return the new values of ``headers`` and
+        ``body``.
+        """
         return encrypted_response(row.key_digest, *self.read(row))
 
 
 class OutcomeSource(_AnswerSource):
-    """The outcomes that ``once_outside`` has stored."""
+    """Lets the key management commands process the results that ``once_outside`` has stored."""
 
     model, column, finished = ExternalCall, "outcome", Q(state=CallState.SUCCEEDED)
 
     def is_on(self) -> bool:
-        """Return ``SEAL_OUTCOMES``."""
+        """Return whether stored outcomes should be encrypted, which ``OUTBOX["SEAL_OUTCOMES"]``
+        decides.
+        """
         return outbox_settings().seal_outcomes
 
     def read(self, row: Any) -> Any:
-        """Return the outcome."""
+        """Return the stored result of the external request, decrypted if necessary."""
         return outcome_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
-        """Return the new value of ``outcome``."""
+        """Encrypt the stored result with the current key, and return the new value of ``outcome``."""
         binding = Binding.of_outcome(row.message_id, row.name)
         return {"outcome": binding.encrypt(json.dumps(self.read(row)))}
 
 
 class DeadLetterSource(_AnswerSource):
-    """The content of the dead letters that were moved from the brokers."""
+    """Lets the key management commands process the dead letters that are stored in the database."""
 
     model, column, finished = StoredDeadLetter, "content", Q(status=DeadLetterStatus.DEAD)
 
     def is_on(self) -> bool:
-        """Return whether the project has a keyring."""
+        """Return whether dead letters should be encrypted, which they are if a keyring is
+        configured.
+        """
         return encrypts()
 
     def read(self, row: Any) -> Any:
-        """Return the message's bytes."""
+        """Return the dead letter's content in the broker's format, decrypted if necessary."""
         return raw_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
-        """Return the new value of ``content``."""
+        """Encrypt the dead letter with the current key, and return the new value of ``content``."""
         return {"content": content_of(self.read(row), row.fingerprint)}
 
 

@@ -1,4 +1,4 @@
-"""Delete settled messages and inbox rows whose retention period has ended.
+"""Delete finished messages, inbox rows and other records whose retention period has ended.
 
 Pending messages are never deleted, and neither are messages that a delivery needs. Only one process prunes a database at a time. It skips locked
 rows and uses short transactions, so it does not block relays, producers or consumers. An
@@ -108,7 +108,10 @@ class _DueRows:
     due: QuerySet[Any]
     archive: ArchiveInUse | None = None
     resumes_at: str = ""
-    """The column by which the rows are ordered, if many rows in that order may have to be skipped.
+    """The ordering column at which each chunk continues, or an empty string to start from the
+    beginning.
+
+    It is set if many old rows must be kept, so that each chunk does not scan past them again.
 
     Each chunk then starts where the previous one ended, instead of skipping those rows again.
     """
@@ -120,9 +123,9 @@ _registered: dict[str, Callable[[str], QuerySet[Any] | None]] = {}
 def register_expired(name: str, expired: Callable[[str], QuerySet[Any] | None]) -> None:
     """Make pruning delete the rows of another table. Call this in an app's ``ready()``.
 
-    ``name``: what the rows are called in ``Pruned.others`` and in the command's output.
-    ``expired``: takes the alias of the outbox's database, and returns the rows to delete in the order of an
-    index, or None.
+    :param name: The name under which ``Pruned.others`` and the command's output count the rows.
+    :param expired: A function that takes the alias of the outbox's database. It returns a queryset
+        of the rows to delete, in the order of an index, or None.
     """
     _registered[name] = expired
 
@@ -296,7 +299,8 @@ def _due_deliveries(alias: str) -> Iterator[_DueRows]:
 
 def _expired_deliveries() -> Iterator[Q]:
     """Yield a condition for the expired deliveries of each status."""
-    # A relay may repeat the fan-out of a pending or dead message, and would create the delivery again.
+    # A relay may publish a pending or dead message again, and would then recreate a deleted
+    # delivery.
     may_repeat = OutboxMessage.objects.filter(
         message_id=OuterRef("message_id"), status__in=(Status.PENDING, Status.DEAD)
     )
@@ -307,7 +311,7 @@ def _expired_deliveries() -> Iterator[Q]:
 
 
 def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
-    """Leave out the messages that still have a delivery."""
+    """Narrow the expired messages to those that no delivery needs any more."""
     deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"))
     if messages.name == "dead":
         # Its finished deliveries are waiting for the message to be deleted first.
@@ -401,7 +405,10 @@ def _delete(
 
 
 def _first_values(due: QuerySet[Any], column: str, most: int) -> list[Any]:
-    """Return a column of the first rows, reading indexes whatever the table's statistics say."""
+    """Return the values of ``column`` in the first ``most`` rows of the queryset.
+
+    The query uses an index even if the table's statistics are out of date.
+    """
     database = database_for(due.db)
     with database.transaction() as cursor:
         database.walk_indexes(cursor)

@@ -24,10 +24,12 @@ from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 
 _OPTION = "WITHOUT_CONSUMER"
 _CHOICES = ("reject", "confirm")
-#: An attempt that takes this many seconds to report an outage has waited for a timeout.
+#: If a consumer takes at least this many seconds to fail because a service is down, it is assumed
+#: to have waited for a timeout.
 SLOW_OUTAGE = 1.0
-#: After two such attempts in a row, the consumer is skipped for that topic. The pause is the
-#: attempt's duration times the factor, up to the maximum in seconds.
+#: After two slow failures in a row (see ``SLOW_OUTAGE``), the consumer is not called for that topic
+#: for a while. That time is the failed attempt's duration times the factor, up to the maximum in
+#: seconds.
 _PAUSE_FACTOR, _LONGEST_PAUSE = 5, 300.0
 
 
@@ -50,8 +52,10 @@ class LocalPublisher(InProcessPublisher):
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         super().__init__(alias, options)
         self._slow_outages: dict[tuple[str, str], tuple[Failed, float]] = {}
-        """Maps a consumer and topic to their last outage and the monotonic time until which to
-        skip.
+        """The last slow failure of each (consumer, topic) pair that was caused by an outage.
+
+        Each is stored with the monotonic time until which the consumer is not called for that
+        topic.
         """
         self._choice = options.get(_OPTION, "reject")
         if self._choice not in _CHOICES:

@@ -1,4 +1,8 @@
-"""The contract between the worker and a transport: ``Source``, ``Incoming`` and the optional protocols."""
+"""The interface that a transport implements so that a worker can receive messages from it.
+
+A transport subclasses ``Source``, which returns each message as an ``Incoming`` object. These
+objects are called *items* here. The protocols at the end of the module add optional features.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,9 @@ from django_outbox.transports.wire import decode
 
 
 class SourceUnavailable(OutboxError):
-    """The transport is down, or refused a write. The worker waits and repeats the call.
+    """Raised by a ``Source`` if its transport is down or has refused a write.
+
+    The worker waits and then repeats the call.
 
     The text is logged, so it must not contain a payload or a password.
     """
@@ -29,139 +35,210 @@ class SourceMisconfigured(ImproperlyConfiguredOutbox):
 
 @dataclass(slots=True, eq=False, kw_only=True)  # A frozen class is three times slower to create.
 class Incoming:
-    """One received message that has not been settled yet."""
+    """A message that a ``Source`` has fetched, with the state that is needed to acknowledge it.
+
+    The worker *settles* it by passing it to ``Source.ack()``, ``Source.retry()`` or
+    ``Source.dead_letter()``.
+    """
 
     body: bytes = field(default=b"", repr=False)
     headers: Mapping[str, Any] = field(default_factory=dict, repr=False)
     message: Message | None = field(default=None, repr=False)
     """The message, if the source has already decoded it. ``body`` and ``headers`` are then not used."""
     handle: Any = field(default=None, repr=False)
-    """Whatever the source needs to settle the item, such as a receipt. The worker does not read it."""
-    queue: str = ""
-    """The name of the queue, for logs and as a key of ``Source.queues``."""
-    consumer: str | None = None
-    """The only consumer that gets the message. If None, every consumer whose patterns match gets it."""
-    failures: int = 0
-    """The number of failed attempts, as last passed to ``Source.retry()``."""
-    redelivered: bool = False
-    """Whether the message may have killed a worker. The worker then records its attempt in the inbox.
+    """Any value that the source needs to acknowledge or retry the message, such as a receipt.
 
-    If it is True when the item is passed to ``Source.retry()``, it should be True on the next delivery too.
+    The worker does not read it.
+    """
+    queue: str = ""
+    """The name of the queue that the message came from. It is logged, and is a key of
+    ``Source.queues``.
+    """
+    consumer: str | None = None
+    """The name of the only consumer that should handle the message.
+
+    If this is None, every consumer whose patterns match the topic handles it.
+    """
+    failures: int = 0
+    """The number of failed attempts so far, which is the value last passed to ``Source.retry()``.
+    """
+    redelivered: bool = False
+    """Whether the message may have crashed a worker on an earlier delivery.
+
+    If it is True, the worker records each attempt in the inbox before it calls the handler, so that
+    a further crash is counted. If it is True when the message is passed to ``Source.retry()``, the
+    source should set it on the next delivery too.
     """
     crashed: bool = False
-    """For sources that count attempts themselves: whether the last of the ``failures`` killed its worker.
+    """Whether the message's last failed attempt crashed its worker.
 
-    The worker handles such an item alone, or dead-letters it if it has no attempts left.
+    Only a source that counts attempts itself sets this. The worker handles such a message outside
+    any batch, or dead-letters it if it has no attempts left.
     """
     ordering_key: Hashable | None = None
-    """Items with the same key are handled and settled in the order in which they were fetched.
+    """A value that groups the messages that must be handled in order, or None for no order.
 
-    If one fails, it waits in the worker's memory and blocks the others; ``Source.retry()`` is not called.
-    A source that blocks a key itself, and fetches only the first message of each key, leaves this None.
+    Messages with the same key are handled in the order in which they were fetched. If one fails, it
+    waits in the worker's memory and blocks the others, and ``Source.retry()`` is not called. A
+    source that keeps the order itself, by fetching only the first message of each key, leaves this
+    None.
     """
     retries_may_reorder: bool = False
-    """If True, a failed item goes to ``Source.retry()`` despite its key, and later items overtake it."""
-    retries_durably: bool = False
-    """If True, a failed item goes to ``Source.retry()`` despite its key, and the source keeps the order.
+    """Whether later messages with the same ordering key may overtake this message if it fails.
 
-    After that call, the source must report the later items with this key as lost.
+    If True, the worker passes the failed message to ``Source.retry()`` instead of keeping it in
+    memory.
+    """
+    retries_durably: bool = False
+    """Whether the source, rather than the worker, keeps the order if this message fails.
+
+    If True, the worker passes the failed message to ``Source.retry()`` instead of keeping it in
+    memory. After that call, ``Source.is_lost()`` must return True for the later fetched messages
+    with the same ordering key.
     """
     due_at: datetime | None = None
-    """If this is in the future, the worker passes the item to ``Source.retry()`` for the remaining time.
+    """The time before which the message must not be handled, or None.
 
-    It lets a transport whose delays are limited wait for days, in several steps.
+    If it is in the future, the worker passes the message to ``Source.retry()`` for the remaining
+    time. A transport with a limit on delays can thus wait for days, in several steps.
     """
     hold_until: datetime | None = None
-    """For transports without delays: the item blocks its ordering key in the worker until this time."""
+    """The time until which the worker keeps the message in memory before it handles it, or None.
+
+    Later messages with the same ordering key wait too. This is for transports that cannot delay a
+    message.
+    """
     was_handled: bool = False
-    """Set by the worker before ``Source.ack()``: False if the message was a duplicate or was skipped."""
+    """False if the message was a duplicate or was skipped, and True if it was processed.
+
+    The worker sets this before it calls ``Source.ack()``.
+    """
     reason: str = field(default="", repr=False)
-    """Set by the worker before ``Source.retry()``: why the item has to be delivered again."""
+    """Why the message has to be redelivered. The worker sets this before it calls
+    ``Source.retry()``.
+    """
     cause: str = ""
-    """Set by the worker before ``Source.retry()`` and ``Source.dead_letter()``: the ``Cause`` of the failure."""
+    """The ``Cause`` code of the failure.
+
+    The worker sets this before it calls ``Source.retry()`` or ``Source.dead_letter()``.
+    """
     details: str = field(default="", repr=False)
     """Set together with ``cause``: the exception's text if ``SHOW_ERROR_DETAILS`` is on. Never send it to a broker."""
 
 
 class Source(ABC):
-    """The receiving side of a transport. One thread uses it.
+    """The base class for receiving messages from a transport, such as a broker.
 
-    A source connects in ``fetch()``, not in its constructor. Its methods raise only ``SourceUnavailable``
-    and ``SourceMisconfigured``. An item that is never settled must be delivered again.
+    A worker calls ``fetch()``, runs the consumers, and then settles each message with ``ack()``,
+    ``retry()`` or ``dead_letter()``. The transport must redeliver a message that is never settled.
+
+    Only one thread uses a source. It connects in ``fetch()``, not in its constructor. Its methods
+    raise only ``SourceUnavailable`` and ``SourceMisconfigured``.
     """
 
     name: str = ""
-    """What the source receives from, for the log."""
+    """A name for the source in log messages, such as the name of its queue."""
     transport: str = ""
     """The name of the transport on the dashboard and in metrics, such as ``"sqs"``."""
     fetch_size: int = 1
-    """How many items to fetch at a time. The worker asks for more if a consumer takes larger batches."""
+    """How many messages to fetch at a time. The worker asks for more if a consumer has a larger
+    ``batch``.
+    """
     queues: Mapping[str, ConsumedQueue] = MappingProxyType({})
-    """The options of the queues, if the settings have any. Without them every consumer reads every queue."""
+    """The configuration of each queue that the source reads, by name.
+
+    If this is empty, every consumer may receive messages from every queue.
+    """
     settings_path: str = ""
-    """The setting that contains ``QUEUES``, for advice in the log."""
+    """The name of the setting that configures this source's ``QUEUES``. Log messages refer to it.
+    """
     timeout_advice: str = (
         "That is more than OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT'] ({:g} s), so the message may be delivered"
         " again while it is being handled. Make the handler faster, or raise that setting."
     )
-    """Logged when a handler exceeds ``CONSUMER_TIMEOUT``, formatted with the timeout in seconds."""
+    """The advice that is logged when a handler takes longer than ``CONSUMER_TIMEOUT``.
+
+    The placeholder is replaced with the timeout in seconds.
+    """
     obeys_pauses: bool = False
-    """Whether the source itself leaves out the messages of paused consumers, so that the worker need not."""
+    """Whether the source itself skips the messages of paused consumers.
+
+    If False, the worker checks for pauses and stops fetching.
+    """
     logger: logging.Logger = logging.getLogger("django_outbox.consumers")
-    """Where the worker logs outages of this source."""
+    """The logger to which the worker reports outages of this source."""
 
     @abstractmethod
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
-        """Return at most ``limit`` items. If there are none, wait up to ``timeout`` seconds for one."""
+        """Return at most ``limit`` received messages. If none is available, wait up to ``timeout``
+        seconds.
+        """
 
     @abstractmethod
     def ack(self, item: Incoming) -> None:
-        """Remove the item, whose effect is committed. The acknowledgement may be buffered."""
+        """Acknowledge a message that has been processed, so that it is not delivered again.
+
+        The source may buffer the acknowledgement until ``flush()`` or ``close()``.
+        """
 
     @abstractmethod
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
-        """Settle the item so that it is delivered again after ``delay``, with this ``failures`` count.
+        """Arrange for the message to be redelivered after ``delay``.
 
-        If that cannot be stored durably, leave the item unsettled and raise ``SourceUnavailable``.
+        ``failures`` is the number of failed attempts to report as ``Incoming.failures`` on the next
+        delivery. If the retry cannot be stored durably, leave the message unacknowledged and raise
+        ``SourceUnavailable``.
         """
 
     @abstractmethod
     def dead_letter(self, item: Incoming, reason: str) -> None:
-        """Settle the item by storing it as a dead letter.
+        """Store the message as a dead letter with this reason, and remove it from its queue.
 
-        If that cannot be stored durably, leave the item unsettled and raise ``SourceUnavailable``.
+        If the dead letter cannot be stored durably, leave the message unacknowledged and raise
+        ``SourceUnavailable``.
         """
 
     def decode(self, item: Incoming) -> Message | None:
-        """Return the item's message, or None to acknowledge and skip the item.
+        """Parse the received headers and body into a ``Message``.
 
-        Raise ``MalformedMessage`` to dead-letter it. The worker sets ``Message.attempt``.
+        Return None to make the worker acknowledge the message without handling it. Raise
+        ``MalformedMessage`` to make the worker dead-letter it. The worker sets ``Message.attempt``.
         """
         return item.message or decode(item.headers, item.body, attempt=item.failures + 1)
 
     def id_of(self, item: Incoming) -> str:
-        """Return the item's message id for the log. This must also work for a malformed item."""
+        """Return the message's id for use in logs. This must work even if the message is malformed."""
         return str(item.message.id if item.message else item.headers.get("ce-id", ""))
 
     def is_lost(self, item: Incoming) -> bool:
-        """Return whether the item can no longer be settled, for example because its connection ended.
+        """Return whether the message can no longer be acknowledged, for example after a disconnect.
 
-        The worker forgets a lost item. The later items with its ordering key must be lost too.
+        The worker then drops the message and relies on the transport to redeliver it. If this
+        returns True for a message, it must also do so for the later fetched messages with the same
+        ordering key.
         """
         return False
 
     def is_connected(self) -> bool:
-        """Return False if the last ``fetch()`` returned while the source was still connecting."""
+        """Return whether the source is connected.
+
+        It is False if the last ``fetch()`` returned while the source was still connecting.
+        """
         return True
 
     def is_drained(self) -> bool:
-        """Return whether the last ``fetch()``, which was empty, proves that no message is due."""
+        """Return whether the source is certain that no message is due, after an empty ``fetch()``.
+
+        A worker that runs with ``until_empty`` stops when this is True.
+        """
         return True
 
     def waits_for_database(self, alias: str) -> bool:
-        """Return whether the worker pauses while this database of a consumer is down.
+        """Return whether the worker should stop handling messages while the database ``alias`` is
+        down.
 
-        If not, the consumer's items go to ``Source.retry()`` and no attempt is counted.
+        If False, the worker continues. The messages of consumers that use this database are passed
+        to ``Source.retry()``, and no attempt is counted.
         """
         return True
 
@@ -174,35 +251,51 @@ class Source(ABC):
 
 @runtime_checkable
 class Pausable(Protocol):
-    """A source that can stop fetching one ordering key, so that blocked items do not fill the memory."""
+    """An optional interface for a ``Source`` that can stop fetching the messages of one ordering
+    key.
+
+    The worker uses it while a failed message blocks that key, so that later messages do not pile up
+    in memory.
+    """
 
     def pause(self, key: Hashable) -> None:
-        """Stop fetching items with this key. It may be called again before ``resume()``."""
+        """Stop fetching messages with this ordering key. It may be called again before
+        ``resume()``.
+        """
 
     def resume(self, key: Hashable) -> None:
-        """Fetch items with this key again."""
+        """Start fetching messages with this ordering key again."""
 
 
 @runtime_checkable
 class SkipsQueues(Protocol):
-    """A source that can leave a queue while an operator has paused it.
+    """An optional interface for a ``Source`` that can stop reading a queue that an operator has
+    paused.
 
-    Without this protocol, the worker keeps the items that it has fetched and stops fetching from all queues.
+    If a source lacks it, the worker keeps the messages that it has fetched and stops fetching from
+    all queues.
     """
 
     def skip_queues(self, names: frozenset[str]) -> None:
-        """Stop receiving from these keys of ``Source.queues``, and receive from all others.
+        """Stop receiving from the named queues, and receive from all other queues.
 
-        The unsettled items of these queues must be lost from now on. This is called whenever the set changes.
+        The names are keys of ``Source.queues``. From now on, ``Source.is_lost()`` must return True
+        for the unacknowledged messages of these queues. The worker calls this whenever the set of
+        paused queues changes.
         """
 
 
 @runtime_checkable
 class KeptAlive(Protocol):
-    """A source that must send heartbeats or extend deadlines while the worker is not fetching."""
+    """An optional interface for a ``Source`` that must send heartbeats or extend deadlines.
+
+    It lets the source do so while the worker is busy or waiting, and does not call ``fetch()``.
+    """
 
     def keep_alive(self, *, idle: bool) -> None:
-        """Do that work if it is due. This is called between any two messages, so it must be cheap.
+        """Send a heartbeat or extend the deadlines of the fetched messages, if it is time to do so.
+
+        The worker calls this between any two messages, so it must be cheap.
 
         It is also called twice a second, with ``idle=True``, while the worker waits for a database.
         """
@@ -210,28 +303,38 @@ class KeptAlive(Protocol):
 
 @runtime_checkable
 class Leased(Protocol):
-    """A source that needs to know which of the fetched items were started."""
+    """An optional interface for a ``Source`` that leases the messages that it fetches.
+
+    The worker tells it when handling starts, and gives back the messages that it will not handle.
+    """
 
     def start(self, items: Sequence[Incoming]) -> None:
-        """Note that the handlers are about to run for these items.
+        """Record that the handlers are about to run for these messages.
 
-        The worker calls ``Source.is_lost()`` afterwards and skips the items that are lost.
+        Afterwards, the worker skips the messages for which ``Source.is_lost()`` returns True.
         """
 
     def release(self, items: Sequence[Incoming]) -> None:
-        """Take back items that the worker will not settle, for example because it is stopping."""
+        """Take back fetched messages that the worker will not handle, for example because it is
+        stopping.
+        """
 
 
 @runtime_checkable
 class Transactional(Protocol):
-    """A source that can settle items in the transaction of their effect."""
+    """An optional interface for a ``Source`` that can acknowledge messages in the handler's
+    transaction.
+    """
 
     def ack_in_transaction(self, items: Sequence[Incoming], using: str) -> bool:
-        """Settle the items just before the transaction on the database ``using`` commits.
+        """Acknowledge the messages in the handler's transaction on the database ``using``.
 
-        It is called once per transaction, for items that have exactly one consumer, in their tenant. It is
-        not called in the mode "seen". Return False to roll the transaction back, for example if another
-        worker has taken over an item; a batch is then split until that item is alone.
+        The worker calls this once, just before the commit, with the messages' tenant active. It
+        passes only messages that have exactly one consumer, and does not call it for a consumer
+        with ``mode="seen"``.
+
+        Return True to commit. Return False to roll the transaction back, for example if another
+        worker has taken over a message. A batch is then split until that message is alone.
 
         The commit may still fail, so ``Source.ack()`` is called afterwards in any case. Use
         ``transaction.on_commit()`` to remember that it has nothing left to do.
@@ -240,10 +343,10 @@ class Transactional(Protocol):
 
 @runtime_checkable
 class Timed(Protocol):
-    """A source that adapts to the speed of the handlers."""
+    """An optional interface for a ``Source`` that wants to know how long the handlers take."""
 
     def record_duration(self, seconds: float, messages: int) -> None:
-        """Note how long it took to handle this many messages."""
+        """Record that handling ``messages`` messages took ``seconds`` in total."""
 
 
 class Receivable(Protocol):
@@ -260,13 +363,13 @@ class Receivable(Protocol):
 
 
 class Stop(Protocol):
-    """Tells a worker when to stop."""
+    """The interface of a flag that tells a worker to stop, for example after a signal."""
 
     @property
     def is_set(self) -> bool:
-        """Return whether to stop."""
+        """Return whether the worker has been asked to stop."""
         ...
 
     def wait(self, seconds: float) -> bool:
-        """Sleep for that long, or until the stop is set. Return whether to stop."""
+        """Sleep for ``seconds``, or until a stop is requested. Return whether a stop was requested."""
         ...

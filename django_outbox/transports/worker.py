@@ -1,4 +1,4 @@
-"""The loop that every transport shares: fetch items, handle them in order, and settle them."""
+"""The loop that fetches messages from any ``Source``, runs their consumers and acknowledges them."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class _NeverStop:
 class Worker:
     """Runs consumers on the messages of one source, in the calling thread.
 
-    An item is acknowledged only after its effect is committed.
+    A message is acknowledged only after its handler's transaction has been committed.
     """
 
     def __init__(
@@ -86,14 +86,17 @@ class Worker:
         self._stop: Stop = _NeverStop()
         self._waiting = Waiting(source)
         self._unsettled: dict[Incoming, None] = {}
-        """The fetched items in order. They are only tracked for a source that can take them back."""
+        """The fetched messages that are not yet acknowledged, retried or dead-lettered, in order.
+
+        They are tracked only for a ``Leased`` source, which gets them back when the worker stops.
+        """
         self._count = 0
         self._max_messages: float = inf
         self._until_empty = False
 
     @property
     def count(self) -> int:
-        """Return the number of messages so far in ``run()``, counted as for ``max_messages``."""
+        """Return how many messages ``run()`` has handled so far, including failures and duplicates."""
         return self._count
 
     def run(
@@ -172,7 +175,10 @@ class Worker:
                 self._wait_for_source(error, outages)
 
     def _wait_while_paused(self) -> bool:
-        """Wait while an operator has paused all that this worker reads. Return False if the run must end instead."""
+        """Wait while an operator's pause leaves this worker nothing to read.
+
+        Return False if the worker should stop instead of continuing.
+        """
         while self._pauses.stop_worker():
             if self._until_empty or self._sleep(_IDLE):
                 return False
@@ -208,7 +214,9 @@ class Worker:
                 self._leased.release(items)
 
     def _catch_up(self) -> None:
-        """Continue with the items that have waited long enough."""
+        """Resume the messages in memory whose retry delay has passed, and repeat failed
+        acknowledgements.
+        """
         waiting = self._waiting
         if waiting.held:
             waiting.settle_held()
@@ -228,7 +236,11 @@ class Worker:
             waiting.resume(key)
 
     def _handle(self, fetched: Iterable[Fetched], *, catch_up: bool = False) -> None:
-        """Handle and settle each item, or queue it behind the item that blocks its key."""
+        """Run the consumers on the fetched messages, and report each outcome to the source.
+
+        A message waits in memory instead if an earlier message with the same ordering key is
+        waiting.
+        """
         left = deque(fetched)
         batch: list[Received] = []
         batch_consumers: dict[Hashable, tuple[Consumer, ...]] = {}  # by ordering key
@@ -257,7 +269,9 @@ class Worker:
                 self._catch_up()
 
     def _batched_by(self, fetched: Fetched) -> tuple[Consumer, ...]:
-        """Return the consumers whose batch the item can join, or nothing if it must be handled alone."""
+        """Return the consumers that would receive this message in a batch, or ``()`` to handle it
+        alone.
+        """
         if isinstance(fetched, Undecoded) or not fetched.is_for_batches:
             return ()
         return fetched.consumers if fetched.is_ordered else self.consumers
@@ -268,7 +282,9 @@ class Worker:
         batch: Sequence[Received],
         batch_consumers: dict[Hashable, tuple[Consumer, ...]],
     ) -> bool:
-        """Return whether the batch must be handled before the following item."""
+        """Return whether the message ``following`` cannot join the batch, so the batch must run
+        first.
+        """
         if not batch:
             return False
         item = following.item
@@ -289,7 +305,7 @@ class Worker:
         return blocked is not None
 
     def _defer(self, received: Received) -> bool:
-        """If the item's retry delay has not ended, make it wait and return True."""
+        """Make the message wait if it is not due yet, and return whether it has to wait."""
         item = received.item
         if interrupted := self._waiting.interrupted_wait(received):
             until, attempt = interrupted
@@ -317,7 +333,7 @@ class Worker:
                 self._carry_out(received, disposition)
 
     def _handle_batch(self, batch: Sequence[Received]) -> list[Received]:
-        """Handle the items together. Return those that are still to be handled."""
+        """Run the consumers on a batch of messages, and return the messages that got no outcome."""
         decided = set()
         for received, disposition in self._patiently(self._handlers.run, batch):
             decided.add(received.item)
@@ -328,7 +344,11 @@ class Worker:
     def _patiently(
         self, run: Callable[[T], list[tuple[Received, Disposition]]], work: T
     ) -> list[tuple[Received, Disposition]]:
-        """Run the handlers, and wait if the source is down: skipping the items would break their order."""
+        """Return ``run(work)``, and repeat the call after a wait whenever the source is down.
+
+        Skipping the messages instead would break their order. Return an empty list if the worker is
+        stopped.
+        """
         outages = 0
         while not self._stop.is_set:
             try:
@@ -430,7 +450,10 @@ class Worker:
                 return True
 
     def _sleep(self, seconds: float) -> bool:
-        """Wait while keeping the source alive. Return whether to stop."""
+        """Sleep for ``seconds`` while the source keeps sending heartbeats.
+
+        Return whether the worker has been asked to stop.
+        """
         until = monotonic() + seconds
         while True:
             self._between_messages(idle=True)

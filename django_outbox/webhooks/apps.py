@@ -22,7 +22,7 @@ class WebhooksConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the system checks."""
+        """Register the system checks, and connect incoming and outgoing webhooks to the outbox."""
         # This import needs the models to be loaded.
         from django_outbox.webhooks import checks
         from django_outbox.webhooks.incoming import installation as incoming
@@ -33,7 +33,8 @@ class WebhooksConfig(AppConfig):
         outgoing.install(self)
 
     def capture(self, published: Sequence[Message]) -> list[CapturedWebhook]:
-        """Return the webhooks that are due after these messages, without sending them.
+        """Return the webhook requests that these messages cause, and mark them as sent without
+        sending.
 
         ``outbox.drain()`` calls this, so that the test helpers need not import this optional app.
         """

@@ -26,7 +26,8 @@ from django_outbox.conf import (
 from django_outbox.webhooks.outgoing.addresses import AddressPolicy
 
 _HOUR: Final = 3600
-#: The example schedule of the Standard Webhooks specification, which covers three days.
+#: The default retry delays in seconds. They are the example schedule of the Standard Webhooks
+#: specification, which covers three days.
 _RETRY_DELAYS: Final = (5, 300, 1800, *(hours * _HOUR for hours in (2, 5, 10, 14, 20, 24)))
 
 
@@ -53,12 +54,12 @@ class WebhookSettings:
 
     @property
     def address_policy(self) -> AddressPolicy:
-        """The rule for the URLs and addresses of endpoints."""
+        """The rule that decides which URLs and IP addresses outgoing webhooks may be sent to."""
         return AddressPolicy(self.allow_http, self.allowed_networks, self.denied_networks)
 
 
 def webhook_settings() -> WebhookSettings:
-    """Return the current settings.
+    """Return the parsed ``OUTBOX_WEBHOOKS`` setting.
 
     :raises ImproperlyConfiguredOutbox: If the settings are invalid. It names every invalid key.
     """

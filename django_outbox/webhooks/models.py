@@ -1,4 +1,4 @@
-"""The models of the app. Each direction defines its own, and Django finds them here."""
+"""The models of incoming and outgoing webhooks, imported here so that Django finds them."""
 
 from __future__ import annotations
 

@@ -24,7 +24,8 @@ def new_secret() -> str:
 
 
 def key_of(secret: str) -> bytes:
-    """Return the key in a secret. The prefix ``whsec_`` and the base64 padding are optional.
+    """Decode a ``whsec_…`` secret to the bytes of its signing key. The prefix and padding are
+    optional.
 
     :raises ValueError: If the secret is empty or is not base64. The error does not quote the secret.
     """
@@ -49,7 +50,11 @@ def signature(key: bytes, webhook_id: str, timestamp: int | str, body: bytes) ->
 def signed_headers(
     keys: Iterable[bytes], webhook_id: str, timestamp: int, body: bytes
 ) -> dict[str, str]:
-    """Return the three headers of a request, with one signature for each key."""
+    """Return the ``webhook-id``, ``webhook-timestamp`` and ``webhook-signature`` headers for a
+    request.
+
+    The last one has a signature for each key.
+    """
     __traceback_hide__ = True
     return {
         ID_HEADER: webhook_id,

@@ -36,7 +36,7 @@ from django_outbox.operations.stored_consumers import (
 
 
 class Command(OutboxCommand):
-    """Shows for whom the relays create deliveries, and removes a stored consumer or pattern."""
+    """Lists the consumers that the database transport has stored, and stores or removes them."""
 
     help = (
         "Lists the consumers that are stored in the database, for which the relays create"

@@ -196,8 +196,9 @@ class Command(OutboxCommand):
         options: dict[str, Any],
         entry: AuditEntry,
     ) -> str:
-        """List, show or change the dead letters of one queue. Return a problem's description, or
-        "".
+        """List, show, requeue or discard the dead letters of one queue, as the options say.
+
+        Return a description of any problem, or an empty string.
         """
         decision, verbosity = options["decision"], options["verbosity"]
         try:

@@ -15,7 +15,7 @@ from django_outbox.times import duration, moment_or_age, with_zone
 
 
 class Command(PauseCommand):
-    """Pauses one target, or lists the pauses if none is given."""
+    """Pauses one topic, consumer or queue, or lists the active pauses if none is given."""
 
     help = (
         "Pauses a topic, a consumer or a queue until outbox_resume is run or the given time has"
@@ -40,7 +40,10 @@ class Command(PauseCommand):
         )
 
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
-        """Pause the target, and warn of processes that will not obey."""
+        """Pause the topic, consumer or queue, and warn about running processes that will ignore it.
+
+        If ``target`` is empty, list the active pauses instead.
+        """
         until = options["until"] if options["for"] is None else options["for"]
         if not target:
             if options["reason"] or until is not None:

@@ -162,7 +162,10 @@ class Command(ProcessCommand):
 
 
 def _task_workers(alias: str, queues: Sequence[str]) -> DeliveryWorkers | None:
-    """Return a worker for the deliveries of Django tasks, or None if no task is routed to the database."""
+    """Return the workers that run Django tasks from the database transport in this relay's process.
+
+    Return None if no task is routed to the database transport.
+    """
     if all(each.name != TASK_CONSUMER for each in routed_consumers()):
         return None
     return DeliveryWorkers(alias, [task_consumer(queues)], task_queues=queues)
@@ -175,7 +178,7 @@ def _runs_handlers(settings: OutboxSettings, topics: TopicSelection) -> bool:
 
 
 def _probes(options: Mapping[str, Any], settings: OutboxSettings) -> BrokerProbes:
-    """Return the probes for the brokers of the relay's topics."""
+    """Return the object that regularly tests whether the brokers of this relay's topics are up."""
     routed = settings.routes.publishers_of(_topics(options))
     return BrokerProbes({alias: publisher_for(alias) for alias in routed})
 

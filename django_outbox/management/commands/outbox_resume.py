@@ -12,7 +12,7 @@ from django_outbox.operations.pauses import resume
 
 
 class Command(PauseCommand):
-    """Ends one pause."""
+    """Ends the pause of one topic, consumer or queue."""
 
     help = (
         "Resumes a topic, a consumer or a queue that was paused. Name it as outbox_pause lists it."
@@ -20,7 +20,10 @@ class Command(PauseCommand):
     verb = "Resume"
 
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
-        """Resume the target, and list the pauses that remain, because they may cover the same messages."""
+        """Resume the topic, consumer or queue, and list the remaining pauses.
+
+        They are listed because they may still block the same messages.
+        """
         if not target:
             raise CommandError("Say what to resume, with --topic, --consumer or --queue.")
         [(kind, name)] = target.items()

@@ -23,7 +23,11 @@ from django_outbox.webhooks.incoming.senders import SETTING, configured_senders,
 
 
 def check_incoming(**kwargs: Any) -> list[checks.CheckMessage]:
-    """Check the senders, and that they fit the URLs, the consumers, the keyring and the database routers."""
+    """Check the configuration of incoming webhooks.
+
+    The entries of ``OUTBOX_WEBHOOKS["INCOMING"]`` must be valid, and must match the webhook views
+    and the consumers' patterns. A keyring and the table of received ids must be available.
+    """
     found = list(_check_senders())
     # Other checks report invalid settings of the outbox and of encryption.
     with suppress(ImproperlyConfiguredOutbox, EncryptionError):

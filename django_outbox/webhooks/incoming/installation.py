@@ -17,7 +17,11 @@ from django_outbox.webhooks.incoming.senders import incoming_routes
 
 
 def install() -> None:
-    """Register the route, the decryption for consumers, the pruning and the checks. Call it when the apps are ready."""
+    """Set up incoming webhooks. Call this when the apps are ready.
+
+    It registers their route, the function that decrypts them for consumers, the pruning of their
+    ids, and their system checks.
+    """
     derive_routes(incoming_routes, "OUTBOX_WEBHOOKS")
     register_reader(INCOMING_WEBHOOKS, read_webhook)
     register_expired("received_webhooks", _expired)

@@ -41,31 +41,43 @@ class IncomingWebhook(Message):
     """
 
     sender: str
-    """The sender's name in ``OUTBOX_WEBHOOKS["INCOMING"]``."""
+    """The name of the service that sent the webhook, which is its key in
+    ``OUTBOX_WEBHOOKS["INCOMING"]``.
+    """
     event_type: str
     """The type of the event, such as ``invoice.paid``."""
     request_headers: Mapping[str, str] = field(repr=False)
-    """The headers that the verifier keeps, such as ``X-Shopify-Shop-Domain``. Names are case-insensitive."""
+    """The HTTP request headers that were stored with the webhook, such as
+    ``X-Shopify-Shop-Domain``.
+
+    ``Verifier.kept_headers`` says which are stored. Names are case-insensitive.
+    """
 
     @cached_property
     def payload(self) -> Any:
-        """The body as Python objects."""
+        """The webhook's JSON body, parsed into Python objects."""
         return parse_json(self.body)
 
     @property
     def canonical_event_id(self) -> str:
-        """The message id, by which the events that a consumer enqueues refer to their cause."""
+        """The outbox's message id as text. Events that a consumer enqueues use it as their
+        causation id.
+        """
         return str(self.id)
 
     @property
     def unbound_id(self) -> None:
-        """Always None, because the inbox never knew a webhook by the sender's id."""
+        """Always None, because no older release has recorded webhooks in the inbox under another
+        id.
+        """
 
 
 def store_webhook(
     sender: Sender, event_id: str, event_type: str, body: str, headers: Mapping[str, str]
 ) -> bool:
-    """Store the webhook and remember its id, in one transaction. Return False if it is a duplicate.
+    """Store a verified webhook in the outbox. Return False if its event was already received.
+
+    The event's id is recorded in the same transaction, so that duplicates can be recognised.
 
     If another request is storing the same event, this waits for its outcome.
     """
@@ -109,7 +121,7 @@ def store_webhook(
 
 
 def read_webhook(message: Message) -> IncomingWebhook:
-    """Decrypt a stored webhook.
+    """Decrypt a webhook that is stored in the outbox, and return it as consumers receive it.
 
     Raises ``InvalidReceivedPayload`` if it can never be decrypted, or if the view did not store it.
     """

@@ -13,12 +13,15 @@ class ReceivedWebhookQuerySet(models.QuerySet["ReceivedWebhook"]):
     """Filters for remembered webhooks. Times are compared with the database's clock."""
 
     def expired(self) -> ReceivedWebhookQuerySet:
-        """Return the webhooks that their sender can no longer send again. Pruning deletes them."""
+        """Return the records that are no longer needed to detect duplicates. Pruning deletes them."""
         return self.filter(expires_at__lt=DatabaseNow())
 
 
 class ReceivedWebhook(models.Model):
-    """The record of one event, by which a duplicate is recognised after its message has been pruned."""
+    """A record that a webhook event was received, which is used to recognise duplicates.
+
+    It is kept for ``REMEMBER_FOR``, even if the event's message is pruned earlier.
+    """
 
     id = models.BigAutoField(primary_key=True)
     # A hash of the tenant, the sender and the event's id, which may have any length and any characters.

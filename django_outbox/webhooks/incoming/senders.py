@@ -1,4 +1,8 @@
-"""Read the senders in ``OUTBOX_WEBHOOKS["INCOMING"]``, and define the route of their webhooks."""
+"""Parse ``OUTBOX_WEBHOOKS["INCOMING"]``, which lists the services that send webhooks to this
+project.
+
+Each entry is called a sender. This module also defines the route for their webhooks.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,9 @@ _TOLERANCE: Final = 300.0
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """One entry of the setting, with its defaults filled in."""
+    """The settings for one service that sends webhooks: an entry of
+    ``OUTBOX_WEBHOOKS["INCOMING"]``.
+    """
 
     name: str
     verifier: Verifier
@@ -39,7 +45,10 @@ class Sender:
     secrets_from: Callable[[HttpRequest], Sequence[str]] | None
 
     def secrets_for(self, request: HttpRequest) -> tuple[str, ...]:
-        """Return the secrets that may have signed the request. There are none for an unknown account."""
+        """Return the secrets against which to verify the request's signature.
+
+        These are ``SECRETS``, and any that the function ``SECRETS_FROM`` returns for this request.
+        """
         __traceback_hide__ = True
         found = self.secrets_from(request) if self.secrets_from else ()
         try:
@@ -51,14 +60,20 @@ class Sender:
 
 
 def configured_senders() -> Mapping[str, Any]:
-    """Return the unparsed entries of the setting."""
+    """Return ``OUTBOX_WEBHOOKS["INCOMING"]`` unparsed, or an empty dict if it is missing or is no
+    dict.
+    """
     webhooks = getattr(settings, "OUTBOX_WEBHOOKS", None)
     found = webhooks.get("INCOMING") if isinstance(webhooks, Mapping) else None
     return found if isinstance(found, Mapping) else {}
 
 
 def sender_named(name: str) -> Sender:
-    """Return a sender, or raise ``ImproperlyConfiguredOutbox``. A mistake in another sender does not matter."""
+    """Return the parsed entry of ``OUTBOX_WEBHOOKS["INCOMING"]`` that has this name.
+
+    :raises ImproperlyConfiguredOutbox: If the entry is missing or invalid. Other entries are not
+        checked.
+    """
     sender, problems = read_sender(name)
     if sender is None:
         raise settings_error(problems)
@@ -66,7 +81,11 @@ def sender_named(name: str) -> Sender:
 
 
 def read_sender(name: str) -> tuple[Sender | None, list[Problem]]:
-    """Return the sender, or None and a (problem, hint) pair for each mistake in its entry."""
+    """Parse one entry of ``OUTBOX_WEBHOOKS["INCOMING"]``.
+
+    Return the ``Sender``, or None if the entry is invalid, and a (problem, hint) pair for each
+    mistake.
+    """
     __traceback_hide__ = True
     entries = configured_senders()
     if name not in entries:
@@ -103,7 +122,10 @@ def read_sender(name: str) -> tuple[Sender | None, list[Problem]]:
 
 
 def incoming_routes() -> dict[Route, PublisherConfig]:
-    """Return the route that turns webhooks into deliveries, if there is any sender."""
+    """Return the route that passes incoming webhooks to consumers through the database transport.
+
+    The result is empty if ``OUTBOX_WEBHOOKS["INCOMING"]`` has no entries.
+    """
     if not configured_senders():
         return {}
     route = Route(f"{INCOMING_WEBHOOKS}.#", INCOMING_WEBHOOKS, kind=Kind.INCOMING_WEBHOOK)

@@ -1,4 +1,7 @@
-"""How each sender signs its webhooks, and where it puts an event's id and type. This module does no I/O."""
+"""Classes that verify the signatures of incoming webhooks, and find each event's id and type.
+
+There is one class for each supported service. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,10 @@ class WebhookRequest:
 
     @cached_property
     def text(self) -> str:
-        """The JSON text in the body, or in the field ``payload`` of a form. Raises ``ValueError`` unless it is UTF-8."""
+        """The request's JSON text, from the body or from the form field ``payload``.
+
+        Reading it raises ``ValueError`` if the text is not UTF-8.
+        """
         body = self.body
         if body.startswith(b"payload="):
             form_field = body.removeprefix(b"payload=").partition(b"&")[0]
@@ -59,24 +65,35 @@ class WebhookRequest:
             return None
 
     def get(self, name: str) -> str:
-        """Return a top-level string or integer of the body as text, or an empty string if there is none."""
+        """Return a top-level field of the JSON body as text.
+
+        Return an empty string if the field is missing, or is neither a string nor an integer.
+        """
         value = self.json.get(name) if isinstance(self.json, dict) else None
         return str(value) if type(value) in (str, int) else ""
 
 
 class Verifier(ABC):
-    """The base class that describes one sender's webhooks. Subclass it for a sender that is not built in.
+    """The base class for verifying and identifying the webhooks of one external service.
+
+    Subclass it for a service that has no built-in verifier.
 
     The view calls ``is_signed()`` with each secret, and the other methods only after one has matched. A
     ``ValueError`` or ``LookupError`` from a method refuses the request with a 4xx status.
     """
 
     max_bytes: ClassVar[int] = 5 * _MIB
-    """The default of the sender's ``MAX_BYTES``."""
+    """The largest accepted body in bytes, unless the sender's settings have ``MAX_BYTES``."""
     remember_for: ClassVar[timedelta] = timedelta(days=30)
-    """The default of the sender's ``REMEMBER_FOR``: how long after an event the sender may send it again."""
+    """How long event ids are kept to detect duplicates, unless the settings have ``REMEMBER_FOR``.
+
+    It should cover the time during which the service may send an event again.
+    """
     kept_headers: ClassVar[tuple[str, ...]] = ()
-    """The headers that are stored, encrypted, for ``IncomingWebhook.request_headers``."""
+    """The names of the request headers to store with the webhook.
+
+    They are stored encrypted, and consumers get them as ``IncomingWebhook.request_headers``.
+    """
 
     @abstractmethod
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
@@ -97,18 +114,29 @@ class Verifier(ABC):
         """Return the signed time of the request in Unix seconds, or None if the sender signs no time."""
 
     def check_secret(self, secret: str) -> None:  # noqa: B027 - optional
-        """Raise ``ValueError``, without quoting the secret, if it cannot be one of this sender's."""
+        """Raise ``ValueError`` if the configured secret does not have the format that this service
+        uses.
+
+        The error must not quote the secret. By default, every secret is accepted.
+        """
 
     def sign(
         self, body: bytes, secret: str, *, event_id: str, event_type: str, timestamp: int
     ) -> dict[str, str]:
-        """Return the headers that the sender would send. Only the test helper ``post_webhook()`` needs this."""
+        """Return the HTTP headers, including the signature, that the service would send with this
+        body.
+
+        Only the test helper ``post_webhook()`` needs this method.
+        """
         raise NotImplementedError(
             f"Define {type(self).__name__}.sign() to post its webhooks in tests."
         )
 
     def test_body(self, payload: Any, *, event_id: str, event_type: str) -> Any:
-        """Return the payload for ``post_webhook()``, with the id and type if the sender puts them in the body."""
+        """Return the body that the test helper ``post_webhook()`` sends for this payload.
+
+        Override this method to add the event's id and type if the service puts them in the body.
+        """
         return payload
 
     @staticmethod
@@ -135,10 +163,12 @@ def _with_fields(payload: Any, **fields: str) -> Any:
 
 
 class StandardWebhooks(Verifier):
-    """Senders that follow Standard Webhooks with ``v1`` signatures, including those that use Svix."""
+    """The verifier for services that sign webhooks by Standard Webhooks (``v1``), such as Svix's
+    users.
+    """
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Check the signatures over the id, the timestamp and the body."""
+        """Return whether a signature of the request's id, timestamp and body matches this secret."""
         __traceback_hide__ = True
         event_id, timestamp, signatures = self._headers(request)
         keys = [signing.key_of(secret)]
@@ -147,31 +177,35 @@ class StandardWebhooks(Verifier):
         )
 
     def event_id(self, request: WebhookRequest) -> str:
-        """Return the header ``webhook-id`` or ``svix-id``."""
+        """Return the event's id, from the header ``webhook-id`` or ``svix-id``."""
         return self._headers(request)[0]
 
     def event_type(self, request: WebhookRequest) -> str:
-        """Return the body's ``type``, or else one of the names that some senders use instead."""
+        """Return the event's type, from the body's field ``type``, ``event_type``, ``eventType`` or
+        ``event``.
+        """
         return next(
             filter(None, map(request.get, ("type", "event_type", "eventType", "event"))), ""
         )
 
     def timestamp(self, request: WebhookRequest) -> int:
-        """Return the header ``webhook-timestamp`` or ``svix-timestamp``."""
+        """Return the signed Unix time, from the header ``webhook-timestamp`` or ``svix-timestamp``."""
         return _seconds(self._headers(request)[1])
 
     def check_secret(self, secret: str) -> None:
-        """Require a secret that holds a base64 key."""
+        """Raise ``ValueError`` unless the secret is a base64 key, with or without the prefix
+        ``whsec_``.
+        """
         signing.key_of(secret)
 
     def sign(
         self, body: bytes, secret: str, *, event_id: str, event_type: str, timestamp: int
     ) -> dict[str, str]:
-        """Return the three ``webhook-`` headers."""
+        """Return the id, timestamp and signature headers for a test request."""
         return signing.signed_headers([signing.key_of(secret)], event_id, timestamp, body)
 
     def test_body(self, payload: Any, *, event_id: str, event_type: str) -> Any:
-        """Add ``type`` to the payload."""
+        """Return the payload for a test request, with the event's type added as ``type``."""
         return _with_fields(payload, type=event_type)
 
     def _headers(self, request: WebhookRequest) -> list[str]:
@@ -180,37 +214,37 @@ class StandardWebhooks(Verifier):
 
 
 class Stripe(Verifier):
-    """Stripe's snapshot events and thin events."""
+    """The verifier for Stripe's webhooks. It supports both snapshot events and thin events."""
 
     # An event can be resent by hand for 30 days.
     remember_for = timedelta(days=31)
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Check the ``v1`` signatures in ``Stripe-Signature``. Other schemes are ignored."""
+        """Return whether a ``v1`` signature in the header ``Stripe-Signature`` matches this secret."""
         __traceback_hide__ = True
         expected = self._signature(request.body, secret, self.timestamp(request))
         return any(self.equal(expected, each) for each in self._items(request, "v1"))
 
     def event_id(self, request: WebhookRequest) -> str:
-        """Return the body's ``id``."""
+        """Return the Stripe event's id, from the body's field ``id``."""
         return request.get("id")
 
     def event_type(self, request: WebhookRequest) -> str:
-        """Return the body's ``type``."""
+        """Return the Stripe event's type, such as ``invoice.paid``, from the body's field ``type``."""
         return request.get("type")
 
     def timestamp(self, request: WebhookRequest) -> int:
-        """Return the item ``t`` of ``Stripe-Signature``."""
+        """Return the signed Unix time, which is the value ``t`` in the header ``Stripe-Signature``."""
         return _seconds(self._items(request, "t")[0])
 
     def sign(
         self, body: bytes, secret: str, *, event_id: str, event_type: str, timestamp: int
     ) -> dict[str, str]:
-        """Return the header ``Stripe-Signature``."""
+        """Return the ``Stripe-Signature`` header for a test request."""
         return {"Stripe-Signature": f"t={timestamp},v1={self._signature(body, secret, timestamp)}"}
 
     def test_body(self, payload: Any, *, event_id: str, event_type: str) -> Any:
-        """Add ``id`` and ``type`` to the payload."""
+        """Return the payload for a test request, with the event's ``id`` and ``type`` added."""
         return _with_fields(payload, id=event_id, type=event_type)
 
     def _signature(self, body: bytes, secret: str, timestamp: int) -> str:
@@ -226,7 +260,10 @@ class Stripe(Verifier):
 
 
 class GitHub(Verifier):
-    """GitHub's webhooks, with either content type. GitHub signs only the body."""
+    """The verifier for GitHub's webhooks, whether they are sent as JSON or as a form.
+
+    GitHub signs only the body, so the headers and the age of a request cannot be verified.
+    """
 
     max_bytes = 25 * _MIB
     kept_headers = (
@@ -237,14 +274,19 @@ class GitHub(Verifier):
     )
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Check ``X-Hub-Signature-256``. The older SHA-1 signature is ignored."""
+        """Return whether the header ``X-Hub-Signature-256`` matches this secret.
+
+        The older SHA-1 signature is ignored.
+        """
         __traceback_hide__ = True
         return self.equal(
             self._signature(request.body, secret), request.headers["X-Hub-Signature-256"]
         )
 
     def event_id(self, request: WebhookRequest) -> str:
-        """Return the header ``X-GitHub-Delivery``, which a redelivery repeats."""
+        """Return the event's id from the header ``X-GitHub-Delivery``, which stays the same in a
+        redelivery.
+        """
         return request.headers.get("X-GitHub-Delivery", "")
 
     def event_type(self, request: WebhookRequest) -> str:
@@ -258,7 +300,7 @@ class GitHub(Verifier):
     def sign(
         self, body: bytes, secret: str, *, event_id: str, event_type: str, timestamp: int
     ) -> dict[str, str]:
-        """Return the headers with the signature, the id and the event's name."""
+        """Return GitHub's signature, delivery id and event name headers for a test request."""
         return {
             "X-Hub-Signature-256": self._signature(body, secret),
             "X-GitHub-Delivery": event_id,
@@ -266,7 +308,9 @@ class GitHub(Verifier):
         }
 
     def test_body(self, payload: Any, *, event_id: str, event_type: str) -> Any:
-        """Add ``action`` to the payload if the type has one."""
+        """Return the payload for a test request. For a type such as ``issues.opened``, add its
+        ``action``.
+        """
         action = event_type.partition(".")[2]
         return _with_fields(payload, action=action) if action else payload
 
@@ -276,7 +320,10 @@ class GitHub(Verifier):
 
 
 class Shopify(Verifier):
-    """Shopify's webhooks in JSON format. Shopify signs only the body."""
+    """The verifier for Shopify's webhooks in JSON format.
+
+    Shopify signs only the body, so the headers and the age of a request cannot be verified.
+    """
 
     kept_headers = (
         "X-Shopify-Shop-Domain",
@@ -287,14 +334,17 @@ class Shopify(Verifier):
     )
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Check ``X-Shopify-Hmac-SHA256``."""
+        """Return whether the header ``X-Shopify-Hmac-SHA256`` matches this secret."""
         __traceback_hide__ = True
         return self.equal(
             self._signature(request.body, secret), request.headers["X-Shopify-Hmac-SHA256"]
         )
 
     def event_id(self, request: WebhookRequest) -> str:
-        """Return ``X-Shopify-Webhook-Id``. ``X-Shopify-Event-Id`` is shared by all webhooks of one action."""
+        """Return the event's id, from the header ``X-Shopify-Webhook-Id``.
+
+        ``X-Shopify-Event-Id`` cannot be used, because all webhooks caused by one action share it.
+        """
         return request.headers.get("X-Shopify-Webhook-Id", "")
 
     def event_type(self, request: WebhookRequest) -> str:
@@ -304,7 +354,7 @@ class Shopify(Verifier):
     def sign(
         self, body: bytes, secret: str, *, event_id: str, event_type: str, timestamp: int
     ) -> dict[str, str]:
-        """Return the headers with the signature, the id and the topic."""
+        """Return Shopify's signature, webhook id and topic headers for a test request."""
         return {
             "X-Shopify-Hmac-SHA256": self._signature(body, secret),
             "X-Shopify-Webhook-Id": event_id,

@@ -39,7 +39,11 @@ _READ_BYTES: Final = 256 * 1024
 
 
 class _Refused(Exception):
-    """Nothing was stored. The reason is for the log, and contains nothing from the request."""
+    """Raised to refuse an incoming webhook without storing it.
+
+    ``outcome`` selects the HTTP status. ``reason`` is logged, and contains nothing from the
+    request.
+    """
 
     def __init__(self, outcome: str, reason: str) -> None:
         super().__init__(reason)

@@ -44,7 +44,10 @@ _NOT_PUBLIC: Final = tuple(
 
 @dataclass(frozen=True, slots=True)
 class AddressPolicy:
-    """The rule for URLs and addresses: by default, only HTTPS to public addresses."""
+    """The rule for which URLs and IP addresses webhooks may be sent to.
+
+    By default, only HTTPS to public addresses is allowed.
+    """
 
     allow_http: bool = False
     allowed: tuple[IPv4Network | IPv6Network, ...] = ()
@@ -93,7 +96,11 @@ def _is_public(address: IPv4Address | IPv6Address) -> bool:
 
 
 def _addresses_in(host: str) -> list[str]:
-    """Return the addresses that a host stands for without any lookup."""
+    """Return the IP addresses of a host that is an IP address or ``localhost``, without a DNS
+    lookup.
+
+    Return an empty list for any other host name.
+    """
     if host == "localhost" or host.endswith(".localhost"):
         return ["127.0.0.1", "::1"]
     if ":" in host:

@@ -48,9 +48,9 @@ else:
     _ModelAdmin = admin.ModelAdmin
 
 _APP: Final = "django_outbox_webhooks"
-#: Deliveries are counted up to this number.
+#: The number at which an endpoint's page stops counting its waiting and missed events.
 _COUNTED: Final = 10_000
-#: The most events that one use of the action resends.
+#: The maximum number of attempts that can be selected for the admin action that resends events.
 _MOST_RESENT: Final = 500
 
 
@@ -94,12 +94,17 @@ def _state_change(change: Callable[[Endpoint], bool]) -> Callable[[Endpoint, Any
 
 @dataclass(frozen=True)
 class _Operation:
-    """A button on an endpoint's page, and the page that confirms it."""
+    """An action on a webhook endpoint, such as pausing it, with its button and its confirmation
+    page.
+    """
 
     label: Any
     explanation: Any
     apply: Callable[[Endpoint, Any], str]
-    """Returns a message for the user, or the secret if the permission is ``reveal``."""
+    """The function that carries out the action, given the endpoint and the confirmation form.
+
+    It returns a message for the user or, if the permission is ``reveal``, the endpoint's secret.
+    """
     states: tuple[str, ...] = tuple(EndpointState)
     permission: str = "operate"
     form: type[forms.Form] = forms.Form
@@ -185,14 +190,18 @@ class EndpointAdmin(_ModelAdmin):
         return _visible_endpoints().order_by(*self.ordering)
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """Add the tenant if the list can have endpoints of several tenants."""
+        """Return the list's columns, with the tenant added if endpoints of several tenants are
+        shown.
+        """
         return (
             *self.list_display,
             *["tenant"] * (configured() is not None and not current_tenant()),
         )
 
     def get_fieldsets(self, request: HttpRequest, obj: Endpoint | None = None) -> Any:
-        """Return the settings, and for a saved endpoint its status too."""
+        """Return the form's groups of fields: the endpoint's settings and, once it is saved, its
+        status.
+        """
         sees_url = obj is None or self._may_change_url(request, obj)
         main = ("owner", "description", "url" if sees_url else "host", "topics", "personal_fields")
         status = ("state", "disabled_reason", "failing_since", "last_error", "waiting", "missed")
@@ -239,7 +248,9 @@ class EndpointAdmin(_ModelAdmin):
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:
-        """Add the buttons that apply to the endpoint."""
+        """Render the endpoint's page, with buttons for the actions that its state and the user
+        allow.
+        """
         if endpoint := context["original"]:
             context["buttons"] = [
                 (each.label, self._address("operate", endpoint.pk, name))
@@ -254,7 +265,11 @@ class EndpointAdmin(_ModelAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def save_model(self, request: HttpRequest, obj: Endpoint, form: Any, change: bool) -> None:
-        """Save through the Python API, which leaves alone the columns that senders write."""
+        """Save the endpoint with ``create_endpoint`` or ``update_endpoint``.
+
+        Unlike ``save()``, these do not overwrite the status columns that the sending processes
+        update.
+        """
         if not change:
             with _audited(request, "create", ()) as entry:
                 obj.pk = api.create_endpoint(**form.values_to_save()).pk
@@ -284,33 +299,37 @@ class EndpointAdmin(_ModelAdmin):
 
     @admin.display(description=_("waiting events"))
     def waiting(self, endpoint: Endpoint) -> str:
-        """Return the number of events that are due or wait for a retry."""
+        """Return the number of events that wait to be sent to the endpoint, including retries."""
         return _counted(pending_deliveries(endpoint.pk))
 
     @admin.display(description=_("missed events"))
     def missed(self, endpoint: Endpoint) -> str:
-        """Return the number of events that only a replay would send."""
+        """Return the number of events that the endpoint did not receive and that are no longer
+        retried.
+
+        They are sent only if somebody replays them.
+        """
         return _counted(Delivery.objects.dead().filter(destination_id=endpoint.pk))
 
     def has_operate_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may use the list's actions."""
+        """Return whether the user may pause and resume endpoints and send test events."""
         return _may(request, "operate")
 
     @admin.action(description=_("Pause the selected endpoints"), permissions=["operate"])
     def pause(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
-        """Pause the active endpoints."""
+        """Pause those of the selected endpoints that are active."""
         self._apply_to_all(request, queryset, "pause")
 
     @admin.action(description=_("Resume the selected endpoints"), permissions=["operate"])
     def resume(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
-        """Resume the paused and the disabled endpoints."""
+        """Resume those of the selected endpoints that are paused or disabled."""
         self._apply_to_all(request, queryset, "resume")
 
     @admin.action(
         description=_("Send a test event to the selected endpoints"), permissions=["operate"]
     )
     def send_test_event(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
-        """Queue a test event for each active endpoint."""
+        """Queue a test event for each of the selected endpoints that is active."""
         self._apply_to_all(request, queryset, "test")
 
     def _apply_to_all(self, request: HttpRequest, queryset: QuerySet[Endpoint], name: str) -> None:
@@ -416,7 +435,11 @@ class ResultFilter(admin.SimpleListFilter):
 
 
 class AttemptAdmin(ReadOnlyAdmin[Attempt]):
-    """The attempt log. A stored response may echo personal data, so it needs ``reveal_endpoint``."""
+    """The admin that lists the requests made to webhook endpoints, with their results.
+
+    Viewing a stored response needs the permission ``reveal_endpoint``, because it may echo personal
+    data.
+    """
 
     list_display = (
         *("started_at", "endpoint_link", "topic", "message_id"),
@@ -459,7 +482,7 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
 
     @admin.display(description=_("endpoint"))
     def endpoint_link(self, attempt: Attempt) -> str:
-        """Return a link to the endpoint, without reading it."""
+        """Return a link to the attempt's endpoint, without querying the endpoint's row."""
         pk = attempt.endpoint_id
         page = reverse(f"admin:{_APP}_endpoint_change", args=[pk], current_app=self.admin_site.name)
         return format_html('<a href="{}">{}</a>', page, Endpoint(pk=pk))
@@ -473,7 +496,10 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
         description=_("Resend the events of the selected attempts"), permissions=["operate"]
     )
     def resend(self, request: HttpRequest, queryset: QuerySet[Attempt]) -> None:
-        """Send each event to its endpoint again, once."""
+        """Send the event of each selected attempt to its endpoint again.
+
+        An event is sent only once to an endpoint, even if several of its attempts are selected.
+        """
         rows = list(queryset.values_list("endpoint_id", "message_id")[: _MOST_RESENT + 1])
         pairs = set(rows)
         if len(rows) > _MOST_RESENT:

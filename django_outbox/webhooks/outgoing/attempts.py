@@ -1,4 +1,7 @@
-"""Write the attempt log. A sender writes a row for every request, so this bypasses the model."""
+"""Write a row to the ``Attempt`` table for each webhook request.
+
+This uses raw SQL, because creating a model instance for every request would be slow.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,9 @@ _VALUES: Final = "VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)"
 
 @dataclass(slots=True)
 class AttemptRecord:
-    """One request, as the signal ``webhooks_attempted`` reports it."""
+    """The result of one request to a webhook endpoint, as the signal ``webhooks_attempted`` reports
+    it.
+    """
 
     endpoint_id: int
     message_id: UUID
@@ -40,17 +45,19 @@ class AttemptRecord:
     number: int
     """The number of the attempt, starting at 1."""
     started_at: float
-    """A Unix time."""
+    """The Unix time at which the request began."""
     duration: float
     status_code: int | None
     error: str
-    """The class of the error, or an empty string for a success."""
+    """The kind of failure, such as ``timeout`` (see ``ErrorClass``), or an empty string for a
+    success.
+    """
     response: bytes = field(repr=False)
     """The first ``RESPONSE_BYTES`` bytes of the answer."""
 
     @classmethod
     def of(cls, endpoint_id: int, message: Message, number: int, result: Result) -> AttemptRecord:
-        """Return the record of a request's result."""
+        """Build the record of one request from its endpoint, message, attempt number and result."""
         return cls(
             endpoint_id,
             message.id,
@@ -67,7 +74,7 @@ class AttemptRecord:
 def log_attempts(
     database: Database, cursor: CursorWrapper, attempts: Sequence[AttemptRecord]
 ) -> None:
-    """Insert a row for each attempt."""
+    """Insert an ``Attempt`` row for each of these webhook requests, using the given cursor."""
     connection = database.connection
     insert = _INSERT.format(database.quote(Attempt._meta.db_table))
     rows: list[list[Any]] = [
@@ -89,7 +96,10 @@ def log_attempts(
 
 
 def _encrypted(response: bytes, database: Database) -> Any:
-    """Return the stored form of a response, or None if no key is available: the result matters more."""
+    """Return the response body encrypted for the ``Attempt`` table, or None if no key is available.
+
+    A missing key must not keep the attempt itself from being recorded.
+    """
     __traceback_hide__ = True
     column = Attempt._meta.get_field("response")
     text = response.decode(errors="replace").replace("\x00", "\ufffd")

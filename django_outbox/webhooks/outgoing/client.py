@@ -22,9 +22,10 @@ from django_outbox.webhooks.outgoing.policy import (
 )
 from django_outbox.webhooks.outgoing.targets import Target
 
-#: An answer up to this size is read to its end, so that its connection can be used again.
+#: A response of up to this many bytes is read to its end, so that its connection can be reused.
 _READ_BYTES: Final = 4096
-#: Many servers close an idle connection after five seconds. A request on such a connection would fail.
+#: Seconds for which an idle connection is kept. Many servers close one after five seconds, and a
+#: request on such a connection would fail.
 KEEP_ALIVE: Final = 4.0
 
 
@@ -38,7 +39,10 @@ def tls_context(ca_file: str | None) -> ssl.SSLContext:
 
 
 class Client:
-    """The connections to one endpoint. Create and use it inside the event loop."""
+    """An HTTP client that sends signed webhooks to one endpoint and keeps its connections open.
+
+    Create and use it inside the event loop.
+    """
 
     def __init__(self, settings: WebhookSettings) -> None:
         self._settings = settings
@@ -70,7 +74,10 @@ class Client:
         }
 
     async def post(self, target: Target, webhook_id: str, body: bytes) -> Result:
-        """Send the body, and return the result within ``TIMEOUT``. A failure is a result, not an exception."""
+        """Sign the body, POST it to the endpoint, and return the result within ``TIMEOUT``.
+
+        A failure is reported in the result and never raised.
+        """
         __traceback_hide__ = True
         result, began = Result(time.time(), 0.0), time.monotonic()
         try:

@@ -1,4 +1,8 @@
-"""The event types that have opted in to webhooks, and the owner that each of their events names."""
+"""The ``@webhook_event`` decorator, and the registry of event types that may be sent as webhooks.
+
+Each such event has an *owner*, such as a customer's account, and is sent only to that owner's
+endpoints.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +19,12 @@ Definition = TypeVar("Definition", bound=type[Any])
 
 
 class Owner(Enum):
-    """An owner that is not named by a value in the payload."""
+    """The type of ``TENANT``, the special owner that stands for a whole tenant instead of an id."""
 
     TENANT = "tenant"
 
 
-#: The owner of events and endpoints that belong to the active tenant as a whole.
+#: Pass this as ``owner`` for events and endpoints that belong to the active tenant as a whole.
 TENANT: Final = Owner.TENANT
 
 _declared: dict[tuple[str, int], str | Owner] = {}
@@ -70,12 +74,14 @@ def webhook_event(*, owner: str | Owner) -> Callable[[Definition], Definition]:
 
 
 def declared_events() -> set[tuple[str, int]]:
-    """Return the topic and the version of each event type that has opted in."""
+    """Return the (topic, version) pair of each event type that is decorated with
+    ``@webhook_event``.
+    """
     return set(_declared)
 
 
 def declared_owners() -> set[str | Owner]:
-    """Return the ``owner`` arguments of all event types that have opted in."""
+    """Return the distinct ``owner`` arguments that were passed to ``@webhook_event``."""
     return set(_declared.values())
 
 
@@ -85,12 +91,16 @@ def webhook_topics() -> list[str]:
 
 
 def forget_webhook_event(topic: str, version: int) -> None:
-    """Take back an opt-in. This is for tests that declare their own event types."""
+    """Undo ``@webhook_event`` for one event type. This is for tests that declare their own."""
     _declared.pop((topic, version), None)
 
 
 def owner_of(message: Message, tenant: str) -> str | None:
-    """Return the ``Endpoint.owner`` that may receive the message, or None if no endpoint may."""
+    """Return the owner whose endpoints may receive the message, as stored in ``Endpoint.owner``.
+
+    An empty string stands for the tenant itself. None means that the message must not be sent as a
+    webhook.
+    """
     __traceback_hide__ = True
     declared = _declared.get((message.topic, message.schema_version))
     if declared is None:

@@ -1,4 +1,5 @@
-"""The thread in which a sender's requests run. It never touches the database.
+"""Run webhook requests on an asyncio event loop in a separate thread, which never uses the
+database.
 
 The sender's own thread puts jobs into the queue of a ``Channel``, and collects the results from the ``Dispatcher``.
 The two threads share only deques and single attributes, whose operations are atomic.
@@ -22,12 +23,12 @@ from django_outbox.webhooks.outgoing.policy import Result, endpoint_wait
 from django_outbox.webhooks.outgoing.results import Sent
 from django_outbox.webhooks.outgoing.targets import Target
 
-#: For how many endpoints without work the connections are kept open.
+#: The maximum number of idle endpoints whose HTTP connections are kept open.
 _IDLE_CLIENTS: Final = 50
 
 
 class Job(NamedTuple):
-    """A request that is ready to be signed and sent."""
+    """A webhook request that is ready to be signed and sent, together with its delivery."""
 
     delivery: ClaimedDelivery
     webhook_id: str
@@ -35,7 +36,7 @@ class Job(NamedTuple):
 
 
 class Channel:
-    """The requests to one endpoint, within its limits.
+    """The queue of requests to one webhook endpoint, with its current concurrency and rate limit.
 
     It starts with one request at a time, and allows one more after each success. An endpoint that does not answer
     therefore occupies a single connection.
@@ -45,11 +46,15 @@ class Channel:
         self.target = target
         self.queue: deque[Job] = deque()
         self.low_water = 0
-        """The sender is woken when this many jobs are left."""
+        """When this many requests are left in the queue, the sender is woken to claim more
+        deliveries.
+        """
         self.send_until = 0.0
         """No request starts after this monotonic time, because it could outlast the lease."""
         self.is_halted = False
-        """Once this is set, no request starts."""
+        """Whether the channel has been stopped, so that no further request to the endpoint may
+        start.
+        """
         self.not_before = 0.0
         """The monotonic time of the next request, according to the rate limit and the last failure."""
         self.failures = target.failures
@@ -57,7 +62,9 @@ class Channel:
         self.tasks: set[asyncio.Task[None]] = set()
 
     def take_back(self) -> list[Job]:
-        """Halt the channel, and return the jobs that have not started."""
+        """Stop starting requests to the endpoint, and remove and return those that are still
+        queued.
+        """
         self.is_halted, jobs = True, []
         with suppress(IndexError):
             while True:
@@ -66,7 +73,9 @@ class Channel:
 
 
 class Dispatcher:
-    """An event loop in a thread of its own. Call the public methods from the sender's thread.
+    """Sends webhook requests from an asyncio event loop that runs in its own thread.
+
+    Call the public methods from the sender's thread. The outcomes are appended to ``results``.
 
     ``wake`` is called from the loop's thread when the sender has something to do.
     """
@@ -85,11 +94,15 @@ class Dispatcher:
         self._thread.start()
 
     def start(self, channel: Channel) -> None:
-        """Start requests for the jobs in the channel's queue."""
+        """Start sending the requests that are queued for one endpoint, within its concurrency
+        limit.
+        """
         self._loop.call_soon_threadsafe(self._start, channel)
 
     def retire(self, channel: Channel) -> None:
-        """Forget a channel that has no request in flight."""
+        """Stop serving an endpoint that has no request in flight. Its connections stay open for a
+        moment.
+        """
         self._loop.call_soon_threadsafe(self._retire, channel)
 
     def close(self) -> None:
@@ -100,7 +113,10 @@ class Dispatcher:
         self._loop.close()
 
     def _limit(self, channel: Channel) -> int:
-        """Return how many requests the channel may have in flight. Busy endpoints get equal shares."""
+        """Return how many requests to this endpoint may be in flight at once.
+
+        The sender's total concurrency is shared equally between the busy endpoints.
+        """
         share = self._settings.concurrency // max(len(self._growing), 1)
         return min(channel.window, max(share, 1))
 
@@ -109,7 +125,7 @@ class Dispatcher:
             channel.tasks.add(self._loop.create_task(self._work(channel)))
 
     async def _work(self, channel: Channel) -> None:
-        """Send the channel's jobs one after the other."""
+        """Send an endpoint's queued requests one after another, until none is left or it must stop."""
         target = channel.target
         try:
             while channel.queue and len(channel.tasks) <= self._limit(channel):

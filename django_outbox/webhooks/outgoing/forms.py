@@ -19,7 +19,7 @@ _ModelForm = forms.ModelForm[Endpoint] if TYPE_CHECKING else forms.ModelForm
 
 
 class LinesField(forms.Field):
-    """A list of texts, one on each line."""
+    """A form field for a list of strings, which the user enters one per line."""
 
     widget = forms.Textarea(attrs={"rows": 3, "class": "vLargeTextField"})
 
@@ -93,7 +93,7 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
 
 
 class RotationForm(forms.Form):
-    """Asks how long the current secret stays valid."""
+    """The form for rotating an endpoint's secret. It asks how long the old secret stays valid."""
 
     hours = forms.IntegerField(
         label=_("Overlap in hours"),

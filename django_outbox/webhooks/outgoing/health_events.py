@@ -45,7 +45,12 @@ def register_event_types() -> None:
 
 
 def announce(endpoint_id: int, owner: str, tenant: str, change: Change, health: Health) -> None:
-    """Log the change, and enqueue its event in the current transaction and in the endpoint's tenant."""
+    """Log that an endpoint is failing, was disabled or has recovered, and enqueue an event about
+    it.
+
+    The event is written in the current transaction and in the endpoint's tenant, unless
+    ``HEALTH_EVENTS`` is off.
+    """
     extra = {"endpoint_id": endpoint_id}
     if change is Change.RECOVERED:
         logger.info(

@@ -37,7 +37,10 @@ _ACTIONS = {
 
 
 def install(config: AppConfig) -> None:
-    """Register the checks and the other hooks. Nothing here imports aiohttp."""
+    """Set up outgoing webhooks: their system checks, sending loop, pruning and statistics.
+
+    This does not import aiohttp.
+    """
     checks.register()
     post_migrate.connect(store_declarations, sender=config)
     register_runner("webhooks", _sender)
@@ -65,10 +68,13 @@ def _expired_attempts(alias: str) -> QuerySet[Attempt] | None:
 
 
 def _expired_deliveries(alias: str) -> QuerySet[Delivery] | None:
-    """Return the missed deliveries that can no longer be replayed. Pruning then deletes their messages."""
+    """Return the dead webhook deliveries that are older than ``REPLAY_RETENTION``, for pruning.
+
+    Once they are deleted, their messages can be pruned too.
+    """
     if not has_table(Attempt, alias):
         return None
-    # A relay may repeat the fan-out of such a message, and would create the delivery again.
+    # A relay may publish such a message again, and would then recreate a deleted delivery.
     may_repeat = OutboxMessage.objects.filter(
         message_id=OuterRef("message_id"), status__in=(Status.PENDING, Status.DEAD)
     )

@@ -20,13 +20,17 @@ from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.messages import Message, read_json
 from django_outbox.tenants import in_tenant_of
 
-#: The grant that covers every personal field.
+#: The entry in ``Endpoint.personal_fields`` that allows an endpoint to receive every personal
+#: field.
 ALL_FIELDS: Final = "*"
 _SEALED: Final = f'"{WRAPPER}"'
 
 
 def body_builder(grants: Sequence[str]) -> Callable[[Message], bytes]:
-    """Return a function that builds request bodies for an endpoint with these granted fields.
+    """Return a function that turns a message into the JSON body of a webhook request.
+
+    ``grants`` lists the personal fields that the endpoint may receive. They are decrypted, and all
+    other personal fields are left out.
 
     The function raises an ``EncryptionError`` if a granted field cannot be decrypted.
     """
@@ -53,7 +57,11 @@ def body_builder(grants: Sequence[str]) -> Callable[[Message], bytes]:
 
 
 def is_granted(pointer: str, grants: Sequence[str]) -> bool:
-    """Return whether a grant names the field or a field around it. A step ``*`` matches any name or index."""
+    """Return whether an endpoint may receive the personal field at this JSON pointer.
+
+    It may if one of ``grants`` is ``*``, or is the pointer of the field or of an object that
+    contains it. Within a pointer, ``*`` matches any name or index.
+    """
     steps = pointer.split("/")
     for grant in grants:
         wanted = grant.split("/")

@@ -1,4 +1,7 @@
-"""What the result of a request means for its delivery and for its endpoint. This module does no I/O."""
+"""Decide from a webhook request's result when to retry it, and whether its endpoint is healthy.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +31,10 @@ class ErrorClass(StrEnum):
 
 
 GONE: Final = 410
-#: Statuses that say something about the whole endpoint, and not about one event.
+#: HTTP statuses that mean that the whole endpoint is overloaded or down, whichever event is sent.
 _OVERLOADED: Final = frozenset({429, 502, 503, 504})
-#: The longest wait of an endpoint between two failed requests, unless it sends Retry-After.
+#: The maximum number of seconds for which an endpoint gets no request after a failure, unless it
+#: sends Retry-After.
 _LONGEST_WAIT: Final = 60.0
 #: After this many failures in a row, an endpoint gets one request a second whatever its status says.
 _MANY_FAILURES: Final = 10
@@ -38,16 +42,18 @@ _MANY_FAILURES: Final = 10
 
 @dataclass(slots=True)
 class Result:
-    """The result of one request."""
+    """The result of one HTTP request to a webhook endpoint."""
 
     started_at: float
     """The Unix time at which the request began."""
     duration: float
     status: int | None = None
     error: ErrorClass | None = None
-    """None for a success."""
+    """Why the request failed, or None if it succeeded."""
     retry_after: float = 0.0
-    """The seconds that the endpoint asked for, already limited by ``MAX_RETRY_AFTER``."""
+    """The wait in seconds that the ``Retry-After`` header asked for, limited by
+    ``MAX_RETRY_AFTER``, or 0.
+    """
     response: bytes = field(default=b"", repr=False)
 
     @property
@@ -112,7 +118,9 @@ class Change(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """How an endpoint has been answering. The attributes are named like the columns of ``Endpoint``."""
+    """A webhook endpoint's record of recent failures. The attributes match the columns of
+    ``Endpoint``.
+    """
 
     failures: int = 0
     failing_since: datetime | None = None
@@ -128,7 +136,11 @@ def health_after(
     failing_after: timedelta,
     disable_after: timedelta,
 ) -> tuple[Health, list[tuple[Change, Health]]]:
-    """Return an endpoint's health after these results, and each change with the health that explains it."""
+    """Apply the results of requests, in order, to an endpoint's record of failures.
+
+    Return the new record, and the list of changes to announce: failing, disabled or recovered. Each
+    change comes with the record that its event should report.
+    """
     changes: list[tuple[Change, Health]] = []
     for result in results:
         if result.error is None:

@@ -27,7 +27,8 @@ from django_outbox.webhooks.outgoing.schedule import Schedule
 
 BACKEND: Final = "django_outbox.webhooks.WebhookPublisher"
 _OPTION: Final = "WITHOUT_OPT_IN"
-#: A project does not have to consume these, so they are never unroutable.
+#: The topics of the events about endpoints' health. A project does not have to consume them, so
+#: they are never unroutable.
 _HEALTH_TOPICS: Final = frozenset(TOPICS.values())
 _NO_OPT_IN: Final = "the event type has not opted in to webhooks with @webhook_event"
 _NEWER_CODE: Final = (
@@ -37,7 +38,11 @@ _NEWER_CODE: Final = (
 
 
 class WebhookPublisher(InProcessPublisher):
-    """Confirms a message once each subscribed endpoint of its owner has a delivery. A sender sends the requests.
+    """The publisher for outgoing webhooks. It creates a delivery for each endpoint that gets an
+    event.
+
+    These are the endpoints of the event's owner that subscribe to its topic. ``outbox_webhooks``
+    makes the HTTP requests later.
 
     An event that no endpoint has subscribed to is confirmed too. An event whose type has not opted in to webhooks
     is unroutable, unless another publisher of its route takes it. The option ``{"WITHOUT_OPT_IN": "confirm"}``
@@ -75,7 +80,7 @@ class WebhookPublisher(InProcessPublisher):
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """Return the problems with the options, as (problem, hint)."""
+        """Validate the options, and return a ``(problem, hint)`` pair for each error."""
         problems = super().check(alias, options)
         if options.get(_OPTION, "reject") not in ("reject", "confirm"):
             problem = f"OUTBOX['PUBLISHERS'][{alias!r}][{_OPTION!r}] must be 'reject' or 'confirm'."
@@ -95,7 +100,10 @@ def webhook_publishers() -> list[str]:
 
 
 def create_deliveries(messages: Sequence[Message]) -> None:
-    """Create the missing deliveries of the messages, and tell the senders about them."""
+    """Create a delivery for each message and each webhook endpoint that should receive it.
+
+    Existing deliveries are left unchanged. The sending processes are then notified.
+    """
     addressed = []
     for message in messages:
         tenant = tenant_of(message) or ""
@@ -115,7 +123,10 @@ def create_deliveries(messages: Sequence[Message]) -> None:
 
 
 def new_delivery(endpoint_id: int, message: Message, *, is_ordered: bool) -> NewDelivery:
-    """Return the delivery of a message to an endpoint. Once it is dead, it blocks no later delivery."""
+    """Return an unsaved delivery of the message to a webhook endpoint.
+
+    Even if it is ordered, it does not block later deliveries once it is dead.
+    """
     key = None
     if is_ordered and message.is_ordered:
         key = ordering_key(message.aggregate_type, message.aggregate_id)
@@ -123,7 +134,10 @@ def new_delivery(endpoint_id: int, message: Message, *, is_ordered: bool) -> New
 
 
 def store_declarations(*, using: str, **kwargs: Any) -> None:
-    """Store at the end of ``migrate`` which event types have opted in to webhooks."""
+    """Record in the database which event types have ``@webhook_event``, when ``migrate`` ends.
+
+    A relay that still runs older code then postpones these events instead of dropping them.
+    """
     if not router.allow_migrate_model(using, DeclaredEvent):
         return
     # The table is missing on MongoDB, and after migrating backwards.
@@ -141,7 +155,10 @@ def store_declarations(*, using: str, **kwargs: Any) -> None:
 def _endpoints_of(
     audiences: set[tuple[str, str]],
 ) -> dict[tuple[str, str], list[tuple[int, list[str], bool]]]:
-    """Return the id, the topic patterns and the order option of the endpoints of each owner and tenant."""
+    """Return the webhook endpoints of each (owner, tenant) pair.
+
+    Each endpoint is a tuple of its id, its topic patterns and its ``ordered`` option.
+    """
     found = defaultdict(list)
     for chunk in chunks(sorted(audiences)):
         owners, tenants = map(set, zip(*chunk, strict=True))

@@ -15,7 +15,7 @@ from django_outbox.webhooks.signing import key_of, signed_headers
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One revision of an endpoint."""
+    """A snapshot of a webhook endpoint's settings, with its URL and signing keys decrypted."""
 
     id: int
     revision: int
@@ -39,7 +39,11 @@ class Target:
 
 
 def read_targets(endpoints: QuerySet[Endpoint]) -> tuple[list[Target], dict[int, Exception]]:
-    """Return the endpoints that can be decrypted, and the error for the id of each other one."""
+    """Load and decrypt the endpoints for sending.
+
+    Return a ``Target`` for each readable endpoint, and a dict with the error of each unreadable one
+    by id.
+    """
     try:
         return _read(endpoints), {}
     except (EncryptionError, ValueError):

@@ -1,4 +1,7 @@
-"""A turn is the time for which a sender has leased an endpoint. It keeps the endpoint's channel supplied."""
+"""Claim deliveries for a webhook endpoint while a sender has leased it, and queue their requests.
+
+The period for which one sender holds that lease is called a *turn*.
+"""
 
 from __future__ import annotations
 
@@ -20,19 +23,23 @@ from django_outbox.webhooks.outgoing.targets import Target
 
 logger = logging.getLogger("django_outbox.webhooks")
 
-#: How long work waits if a key is missing or the key service is down.
+#: How long an endpoint or a delivery is postponed if an encryption key is missing or the key
+#: service is down.
 KEY_WAIT: Final = timedelta(seconds=30)
 _FIRST_BATCH, _LARGEST_BATCH = 8, 512
-#: The bytes of one claim. No more is claimed while this much is waiting.
+#: The maximum total size in bytes of the messages in one claim. Nothing more is claimed while the
+#: queued requests are this large.
 _BATCH_BYTES: Final = 1024 * 1024
-#: A claim should last for about this many seconds.
+#: The size of a claim is adjusted so that sending its deliveries takes about this many seconds.
 _BATCH_SECONDS: Final = 0.5
 #: Seconds between two claims while requests are in flight and nothing else was due.
 _CLAIM_AGAIN: Final = 0.2
 
 
 class Turn:
-    """One leased endpoint, and the deliveries that were claimed for it."""
+    """The state of one webhook endpoint while this sender has leased it, with its claimed
+    deliveries.
+    """
 
     def __init__(self, store: DeliveryStore, lease: Lease, target: Target) -> None:
         self.target, self.channel = target, Channel(target)
@@ -51,11 +58,13 @@ class Turn:
 
     @property
     def is_over(self) -> bool:
-        """Whether the endpoint can be released."""
+        """Whether the sender can release the endpoint: it holds no deliveries and will claim no
+        more.
+        """
         return not self.held and (self._is_drained or self.channel.is_halted)
 
     def settled(self, delivery: ClaimedDelivery) -> None:
-        """Take note that the result of a delivery has been recorded."""
+        """Stop tracking a delivery whose result has been stored in the database."""
         self.held.pop(delivery.id, None)
         if delivery.ordering_key is not None:
             self._may_unblock, self._is_drained = True, False
@@ -65,7 +74,7 @@ class Turn:
         return [self.held.pop(job.delivery.id) for job in self.channel.take_back()]
 
     def refill(self) -> None:
-        """Claim deliveries if the channel is about to run out of them."""
+        """Claim more of the endpoint's deliveries if its queue of requests is running low."""
         if not self._needs_more():
             return
         rows = self._next_batch()
@@ -116,7 +125,11 @@ class Turn:
         self._may_unblock = False
 
     def _job(self, delivery: ClaimedDelivery) -> Job | None:
-        """Return the request for a delivery. If there can be none, settle the delivery and return None."""
+        """Build the webhook request for a delivery.
+
+        If its message is missing or cannot be decrypted, mark the delivery as dead or postpone it,
+        and return None.
+        """
         message, store = delivery.message, self._store
         if message is None:
             reason = "the message is no longer in the outbox"

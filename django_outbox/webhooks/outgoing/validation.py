@@ -24,7 +24,10 @@ _LONGEST_TEXT: Final = 255
 
 
 def cleaned(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values as they are stored, or raise a ``ValidationError`` that names every invalid one."""
+    """Validate an endpoint's settings, and return them in the form in which they are stored.
+
+    :raises ValidationError: If any value is invalid. It names all invalid values.
+    """
     __traceback_hide__ = True
     clean, errors = {}, {}
     for name, value in values.items():
@@ -38,7 +41,11 @@ def cleaned(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def owner_key(owner: Any) -> str:
-    """Return the value of ``Endpoint.owner`` for an owner, or raise ``ValidationError``."""
+    """Convert an owner, which is a model instance, an id or ``TENANT``, to the text in
+    ``Endpoint.owner``.
+
+    :raises ValidationError: If the owner is invalid.
+    """
     if owner is TENANT:
         if current_tenant() is None:
             raise ValidationError(
