@@ -21,7 +21,7 @@ from django_outbox.text import printable, shortened
 _MAX_MESSAGE: Final = 4000
 #: The maximum number of chained or grouped exceptions that a traceback shows.
 _MAX_EXCEPTIONS: Final = 20
-#: Bytes of a traceback that ``full_traceback()`` returns.
+#: The maximum size in bytes of the traceback that ``full_traceback()`` returns.
 MAX_TRACEBACK: Final = 12_000
 _HEADING: Final = "Traceback (most recent call last):"
 

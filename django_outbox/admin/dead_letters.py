@@ -102,7 +102,7 @@ class BulkOnLetters(BulkAction):
         return self.admin.may(self.request, self.name)
 
     def work(self, step: Step) -> bool:
-        """Change the next dead letters, and return whether no more can be changed."""
+        """Requeue or discard the next dead letters, and return whether the action is complete."""
         plan, queue = step.plan, step.plan["queue"]
         stores = AllDeadLetters(needs_database=True, is_bounded=True)
         if queue not in stores.queues():
@@ -137,7 +137,7 @@ class BulkOnLetters(BulkAction):
         return not goes_on
 
     def report(self, entry: AuditEntry) -> str:
-        """Return how many dead letters were changed."""
+        """Return a text that tells the user how many dead letters were changed."""
         return str(self.action.done % entry.count)
 
     def origin(self, entry: AuditEntry) -> str:

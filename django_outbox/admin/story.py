@@ -31,30 +31,36 @@ _KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class ShownFailure:
-    """A stored failure, with its traceback if that has been revealed."""
+    """A handler's stored failure as the admin shows it, with its traceback if the user has revealed
+    it.
+    """
 
     row: StoredFailure
     traceback: str = ""
     problem: str = ""
-    """Why the traceback cannot be decrypted."""
+    """Why the traceback cannot be decrypted, or an empty string."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShownReceiver:
-    """One line in the table of a message's receivers."""
+    """One row in the admin's table of a message's publishers, consumers and webhook endpoints."""
 
     receiver: Receiver
     kind: str
     name: str
     url: str
-    """The page of a webhook endpoint or of a dead delivery, or an empty string."""
+    """The URL of the admin page for the webhook endpoint or the dead delivery, or an empty string.
+    """
     reason: str
     advice: str
     failure: ShownFailure | None
 
 
 def shown_failure(row: StoredFailure, *, revealed: bool) -> ShownFailure:
-    """Decrypt the traceback if ``revealed`` is true. The caller checks the permission."""
+    """Prepare a stored failure for display, and decrypt its traceback if ``revealed`` is true.
+
+    The caller must check the user's permission.
+    """
     __traceback_hide__ = True
     try:
         return ShownFailure(row, traceback_in(row) if revealed else "")
@@ -75,7 +81,7 @@ def failures_of_letters(letters: Iterable[DeadLetter], *, revealed: bool) -> lis
 def story_context(
     admin: MessagesAdmin, message: OutboxMessage, story: Story, *, revealed: bool
 ) -> dict[str, Any]:
-    """Return the variables of the template ``receivers.html``, and the names for the page's summary."""
+    """Return the template context that shows a message's state at each of its receivers."""
     lines = [_shown(admin, message, each, revealed=revealed) for each in story.receivers]
     letters = [
         (queue, row, _letter_url(admin, queue, row.message_id)) for queue, row in story.dead_letters
@@ -98,7 +104,7 @@ def _names(lines: Iterable[ShownReceiver], progress: Progress) -> Iterator[str]:
 
 
 def name_of(receiver: Receiver) -> str:
-    """Return the receiver's name for an operator."""
+    """Return the display name of a publisher, consumer or webhook endpoint."""
     if receiver.kind == "webhook":
         return _("endpoint %(id)s") % {"id": receiver.destination}
     return receiver.name or _("(no consumer)")

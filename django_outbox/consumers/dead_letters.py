@@ -69,7 +69,10 @@ class Visit:
     moved: int = 0
     """The number of dead letters that were moved from the broker to the database."""
     last: int = 0
-    """For dead letters in the database, the value of ``Selection.after`` that continues the action."""
+    """The position at which a scan of dead letters in the database ended.
+
+    Pass it as ``Selection.after`` to continue with the following dead letters.
+    """
 
 
 class DeadLetterStore(Protocol):

@@ -42,15 +42,16 @@ from django_outbox.text import printable, shortened
 
 logger = logging.getLogger("django_outbox.consumers")
 
-#: The name under which a message that no consumer handles is recorded.
+#: The consumer name under which the failure of a message that no consumer handles is stored.
 NO_CONSUMER: Final = ""
-#: The name under which the errors of a mail backend are recorded.
+#: The consumer name under which the errors of a mail backend are stored.
 MAIL_BACKEND: Final = "django-mail"
-#: How many rows a table keeps. The oldest ones are deleted first.
+#: The maximum number of rows in the ``StoredFailure`` table. The oldest are deleted first.
 MAX_ROWS = 100_000
 #: Each process enforces ``MAX_ROWS`` at its first insert, and then once in this many inserts.
 TRIM_EVERY = 200
-#: The most rows that one failure deletes, so that it never takes long.
+#: The maximum number of old rows that are deleted while one failure is stored, so that this stays
+#: fast.
 _TRIM_AT_ONCE: Final = 900
 _MAX_REASON: Final = 1000
 _ENCRYPTED: Final = "$encrypted"
@@ -58,7 +59,10 @@ _inserts = count()
 
 
 def report_of(error: BaseException) -> ErrorReport:
-    """Describe an exception for ``store_failure()``. The traceback is left out if it would not be stored."""
+    """Return an exception's class, location and traceback, for ``store_failure()``.
+
+    The traceback is left out if the settings would not allow storing it.
+    """
     __traceback_hide__ = True
     text = ""
     with suppress(Exception):  # Invalid settings or a broken exception must not hide the failure.
@@ -176,7 +180,10 @@ def encrypted_traceback(row: StoredFailure, text: str) -> dict[str, str]:
 
 
 def traceback_in(row: StoredFailure) -> str:
-    """Return the row's traceback, which is empty if none is stored. Raises ``EncryptionError``."""
+    """Return a stored failure's traceback, decrypted if necessary, or an empty string.
+
+    :raises EncryptionError: If the traceback cannot be decrypted.
+    """
     __traceback_hide__ = True
     stored = row.traceback or {}
     if _ENCRYPTED in stored:

@@ -82,12 +82,15 @@ _CAUSES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ErrorReport:
-    """What is stored about an exception. Unlike the exception, it keeps no local variables alive."""
+    """The details of a handler's exception that are stored for the admin.
+
+    Unlike the exception itself, this object keeps no local variables alive.
+    """
 
     exception: str
-    """The name of the class."""
+    """The name of the exception's class."""
     location: str
-    """The file and the line."""
+    """The file and line at which the exception was raised."""
     traceback: str = field(repr=False)
     """The traceback with the exception's text, which can contain personal data."""
 
@@ -140,7 +143,7 @@ class RetryLater:
     cause: str = field(default="", compare=False)
     """The ``Cause`` of the failure."""
     details: str = field(default="", compare=False, repr=False)
-    """``Failed.details``, which must not be sent to a broker."""
+    """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it. Never send it to a broker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +166,7 @@ class GiveUp:
     cause: str = field(default="", compare=False)
     """The ``Cause`` of the failure."""
     details: str = field(default="", compare=False, repr=False)
-    """``Failed.details``, which must not be sent to a broker."""
+    """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it. Never send it to a broker."""
 
 
 Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp

@@ -146,7 +146,10 @@ def _update(deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) 
 
 
 def unblock(chunk: QuerySet[Delivery]) -> None:
-    """Let the deliveries proceed that a committed change of these deliveries has unblocked."""
+    """Make the deliveries pending that were waiting for the deliveries in ``chunk``.
+
+    Call this after a change to ``chunk`` has been committed.
+    """
     store = store_for(chunk.db)
     for destination_id in sorted(
         set(chunk.filter(may_unblock=True).values_list("destination_id", flat=True))

@@ -239,7 +239,7 @@ class DeadLetterSource(_AnswerSource):
 
 
 class TracebackSource(_AnswerSource):
-    """The tracebacks of the stored failures."""
+    """Lets the key management commands process the stored tracebacks of failed handlers."""
 
     model, column, finished = StoredFailure, "traceback", Q(traceback__isnull=False)
 
@@ -248,9 +248,9 @@ class TracebackSource(_AnswerSource):
         return has_keyring()
 
     def read(self, row: Any) -> Any:
-        """Return the traceback."""
+        """Return the stored traceback, decrypted if necessary."""
         return traceback_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
-        """Return the new value of ``traceback``."""
+        """Encrypt the traceback with the current key, and return the new value of ``traceback``."""
         return {"traceback": encrypted_traceback(row, self.read(row))}

@@ -13,9 +13,9 @@ from uuid import UUID
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.states import with_state
 
-#: How many rows each of the four queries reads at most.
+#: The maximum number of rows that each query of the search for caused messages reads.
 WINDOW = 2_000
-#: How many caused messages are returned.
+#: The maximum number of caused messages that are returned.
 MOST = 50
 
 
@@ -31,7 +31,7 @@ class Caused:
 
 
 def cause_of(message: OutboxMessage, among: OutboxMessageQuerySet) -> OutboxMessage | None:
-    """Return the message that caused this one, or None if it is not among these."""
+    """Return the message in ``among`` that this one's ``causation_id`` names, or None."""
     try:
         message_id = UUID(message.causation_id)
     except ValueError:
@@ -40,7 +40,7 @@ def cause_of(message: OutboxMessage, among: OutboxMessageQuerySet) -> OutboxMess
 
 
 def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
-    """Return the first messages that this one has caused, with their states."""
+    """Return up to ``MOST`` messages whose ``causation_id`` is this message's id."""
     own = str(message.message_id)
     rows = OutboxMessage.objects.using(among.db).values_list("pk", "causation_id")
     # Most handlers run soon after the message was enqueued.

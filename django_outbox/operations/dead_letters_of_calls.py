@@ -56,7 +56,7 @@ def requeue_for(
 
 
 def resolution(took_effect: bool, requeued: int) -> str:
-    """Describe for the audit log how calls were resolved."""
+    """Return the audit log's text for the recorded outcome of external requests."""
     effect = "Took effect." if took_effect else "Had no effect."
     return f"{effect} Dead letters requeued: {requeued:,}." if requeued else effect
 

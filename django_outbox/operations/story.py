@@ -44,7 +44,8 @@ from django_outbox.operations.states import MessageState, state_of
 from django_outbox.routing import Kind
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 
-#: How many deliveries are shown. An event can have thousands of webhook endpoints.
+#: The maximum number of deliveries that are shown for a message. An event can have thousands of
+#: webhook endpoints.
 MAX_DELIVERIES = 100
 #: How many names of consumers are looked up in the inbox, besides those that this process declares.
 _MAX_NAMES: Final = 100
@@ -56,7 +57,7 @@ _FOR_CONSUMERS: Final = (Kind.EVENT, Kind.DEBEZIUM, Kind.INCOMING_WEBHOOK)
 
 
 class Progress(TextChoices):
-    """The state of a message at one receiver."""
+    """The state of a message at one publisher, consumer or webhook endpoint."""
 
     WAITING = "waiting", _("waiting")
     BLOCKED = "blocked", _("blocked")
@@ -96,23 +97,25 @@ class Receiver:
 
     @property
     def is_done(self) -> bool:
-        """Return whether the receiver has got the message."""
+        """Return whether this publisher, consumer or endpoint has finished with the message
+        successfully.
+        """
         return self.progress in (Progress.PUBLISHED, Progress.HANDLED, Progress.DELIVERED)
 
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """The receivers of a message, and its dead letters in the table."""
+    """A message's state at each publisher, consumer and endpoint, and its stored dead letters."""
 
     receivers: Sequence[Receiver]
     dead_letters: Sequence[tuple[str, StoredDeadLetter]]
-    """Each row with the name of its dead-letter queue."""
+    """The message's dead letters in the database, each with the name of its dead-letter queue."""
     is_cut: bool
     """Whether the message has more than ``MAX_DELIVERIES`` deliveries."""
 
 
 def as_received(row: OutboxMessage) -> Message:
-    """Return the id, topic and headers that the row's consumers see. The body is empty."""
+    """Return the outbox row as a ``Message`` with the id that consumers see, but without a body."""
     headers = row.headers if isinstance(row.headers, dict) else {}
     source = outbox_settings().source
     sent = Message(id=row.message_id, topic=row.topic, body="", headers=headers, source=source)
@@ -120,7 +123,10 @@ def as_received(row: OutboxMessage) -> Message:
 
 
 def story_of(row: OutboxMessage, alias: str) -> Story:
-    """Return the story of a message that was loaded from the database ``alias`` through ``with_state()``."""
+    """Return what has happened to a message at each publisher, consumer and webhook endpoint.
+
+    ``row`` must have been loaded from the database ``alias`` through ``with_state()``.
+    """
     message, now = as_received(row), row.clock  # type: ignore[attr-defined]  # annotated
     deliveries = _deliveries(row, alias)
     known = {
@@ -188,7 +194,10 @@ def _of_delivery(delivery: Delivery, now: datetime) -> Receiver:
 def _publishers(
     row: OutboxMessage, known: Mapping[tuple[str, str], Receiver]
 ) -> Iterator[Receiver]:
-    """Yield the publishers of the message's current route. A row does not store which ones it had."""
+    """Yield the message's state at each publisher of its route.
+
+    The current route is used, because the row does not store which publishers it had.
+    """
     settings = outbox_settings()
     route = settings.routes.route_for(row.topic)
     if route is None or row.kind != route.kind or row.kind == Kind.DEBEZIUM:
@@ -204,7 +213,7 @@ def _publishers(
 
 
 def _like_row(kind: str, name: str, row: OutboxMessage) -> Receiver:
-    """Return a receiver that is in the state of the outbox row itself."""
+    """Return a ``Receiver`` whose state, attempts and times are those of the outbox row."""
     state = state_of(row)
     progress = Progress(state.value) if state.value in Progress.values else Progress.WAITING
     if state is MessageState.IN_FLIGHT:
@@ -271,7 +280,10 @@ def _of_failure(
 
 
 def _with_run(found: Receiver, run: TaskRun) -> Receiver:
-    """Add what the result of a Django task knows. A task can end as failed without being retried."""
+    """Return the consumer's state, corrected with the stored result of the Django task.
+
+    For example, a task can end as failed although its message counts as handled.
+    """
     if run.status == "SUCCESSFUL":
         return replace(found, progress=Progress.HANDLED, at=run.finished_at, due_at=None)
     if run.status == "FAILED" and found.progress in (Progress.HANDLED, Progress.UNKNOWN):
@@ -315,7 +327,10 @@ def _unused(message: Message) -> None:
 
 
 def _names_in_inbox(alias: str) -> Iterator[str]:
-    """Yield the names of consumers in the inbox, whose only index for a message id starts with the name.
+    """Yield the distinct consumer names in the inbox table, up to ``_MAX_NAMES``.
+
+    A search by message id needs them, because the inbox's only index for it starts with the name.
+    Each name takes one index lookup.
 
     Each name takes one step in that index, however many rows and tenants the consumer has.
     """

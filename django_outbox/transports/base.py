@@ -123,7 +123,10 @@ class Incoming:
     The worker sets this before it calls ``Source.retry()`` or ``Source.dead_letter()``.
     """
     details: str = field(default="", repr=False)
-    """Set together with ``cause``: the exception's text if ``SHOW_ERROR_DETAILS`` is on. Never send it to a broker."""
+    """The exception's message if ``SHOW_ERROR_DETAILS`` is on. Never send it to a broker.
+
+    The worker sets this together with ``cause``.
+    """
 
 
 class Source(ABC):

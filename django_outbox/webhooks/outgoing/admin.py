@@ -78,7 +78,10 @@ def _test(endpoint: Endpoint, form: Any) -> str:
 def _audited(
     request: HttpRequest, name: str, ids: Iterable[int]
 ) -> AbstractContextManager[AuditEntry]:
-    """Return a context manager that records an action. It names only ids, because an owner may be a person."""
+    """Return a context manager that records an action on endpoints in the audit log.
+
+    The entry names only the endpoints' ids, because an owner may be a person.
+    """
     which = ", ".join(f"endpoint {pk}" for pk in sorted(ids))
     return audited(f"webhooks.{name}", which, by=Actor.of_request(request))
 
@@ -349,7 +352,7 @@ class EndpointAdmin(_ModelAdmin):
         self.message_user(request, text % {"action": operation.label, "count": count}, level)
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the pages that confirm an operation and show the progress of a replay."""
+        """Return Django's URL patterns, preceded by the pages for actions and a replay's progress."""
 
         def view(request: HttpRequest, pk: int, name: str) -> HttpResponse:
             return self._operate(request, pk, name)

@@ -25,14 +25,17 @@ from django_outbox.webhooks.outgoing.models import Endpoint
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
 
-#: The number of deliveries that one transaction reopens.
+#: The number of deliveries that one transaction makes due again.
 CHUNK = 500
 #: The deliveries are counted for the progress bar up to this number.
 _COUNTED: Final = 50_000
 
 
 class BulkReplay(BulkAction):
-    """Reopens an endpoint's deliveries. Each chunk commits together with the action's position."""
+    """The admin's bulk action that sends a webhook endpoint's missed events again.
+
+    Each chunk commits together with the record of the action's progress.
+    """
 
     def __init__(self, admin: ModelAdmin[Endpoint], request: HttpRequest) -> None:
         super().__init__(admin, request, "webhooks.replay")
@@ -69,7 +72,7 @@ class BulkReplay(BulkAction):
         return may_operate and self.admin.has_view_permission(self.request)
 
     def work(self, step: Step) -> bool:
-        """Reopen the next deliveries, and return whether they were the last ones."""
+        """Make the next chunks of deliveries due again, and return whether the replay is complete."""
         endpoint = self.admin.get_object(self.request, str(step.plan["endpoint"]))
         if endpoint is None:
             raise OutboxError(gettext("The endpoint has been deleted."))
@@ -98,7 +101,7 @@ class BulkReplay(BulkAction):
         return True
 
     def report(self, entry: AuditEntry) -> str:
-        """Return how many events are queued."""
+        """Return a text that tells the user how many events have been queued."""
         text = ngettext("%(count)d event is queued.", "%(count)d events are queued.", entry.count)
         return text % {"count": entry.count}
 
