@@ -89,7 +89,11 @@ class BulkAction(ABC):
         new.key = _key(self.request)
         page = f"admin:{self.admin.opts.app_label}_{self.admin.opts.model_name}_progress"
         address = reverse(page, args=[new.key], current_app=self.admin.admin_site.name)
-        entry, is_new = bulk.start(new, plan | {"page": address})
+        try:
+            entry, is_new = bulk.start(new, plan | {"page": address})
+        except OutboxError as error:
+            self.admin.message_user(self.request, str(error), messages.ERROR)
+            return HttpResponseRedirect(back)
         if (entry.action, entry.user_id, entry.tenant) != (new.action, new.user_id, new.tenant):
             raise BadRequest("This form was already used for another action. Reload its page.")
         if is_new:

@@ -19,10 +19,12 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.audit import Report, action_starting
 from django_outbox.encryption.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.operations.prune import register_expired
 from django_outbox.operations.selection import Selection
@@ -147,6 +149,13 @@ def now() -> datetime:
     return as_parameter(read_clock(alias), connections[alias])
 
 
+def require_autocommit(alias: str) -> None:
+    """Raise ``ImproperlyConfiguredOutbox`` if an entry that is written to this database would never be committed."""
+    connection = connections[alias]
+    if not connection.settings_dict["AUTOCOMMIT"] and not connection.in_atomic_block:
+        raise ImproperlyConfiguredOutbox(AUTOCOMMIT_IS_OFF.format(alias=alias))
+
+
 @contextmanager
 def audited(
     action: str, selection: Selection | str, *, by: Actor | None = None, reason: str = ""
@@ -217,6 +226,7 @@ class _Writer:
         entry = self.entry
         alias, entry.pk = self.rows.get(tenant) or (outbox_alias(), None)
         connection = connections[alias]
+        require_autocommit(alias)
         # The savepoint keeps the caller's transaction usable if the table is missing.
         with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
             entry.updated_at = as_parameter(read_clock(alias), connection)

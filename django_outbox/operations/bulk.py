@@ -19,7 +19,7 @@ from django.db.models import F, Q, QuerySet
 from django_outbox.databases import outbox_alias
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
-from django_outbox.operations.audit import entries, now, storable
+from django_outbox.operations.audit import entries, now, require_autocommit, storable
 
 #: How long one request has the exclusive right to work on a bulk action. If its process is killed,
 #: the next request can continue after this time.
@@ -84,6 +84,7 @@ def start(entry: AuditEntry, plan: dict[str, Any]) -> tuple[AuditEntry, bool]:
     Return the entry and True. If an entry with the same ``key`` exists, because the form was posted
     twice, return that entry and False.
     """
+    require_autocommit(outbox_alias())
     entry.plan = plan
     entry.started_at = entry.updated_at = now()
     try:

@@ -168,7 +168,7 @@ def test_what_was_done_before_an_interruption_stays_done(database, monkeypatch):
     for _ in range(3):
         stored(Status.DEAD)
 
-    def interrupted(messages, *, progress):
+    def interrupted(messages, **options):
         return changes.requeue(messages, chunk=2, progress=stop)
 
     def stop(seen):
