@@ -195,7 +195,7 @@ def audited(
 
 
 class _Writer:
-    """Inserts an entry, and later updates the same row, whichever tenant is active by then."""
+    """Saves an audit log entry, and later updates the same row even if the tenant has changed."""
 
     def __init__(self, entry: AuditEntry) -> None:
         self.entry = entry
