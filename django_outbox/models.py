@@ -428,6 +428,11 @@ class Destination(models.Model):
     patterns = models.JSONField(_("topic patterns"), default=list, blank=True)
     # No delivery of this destination is claimed before this time.
     not_before = models.DateTimeField(_("not before"), null=True, blank=True)
+    # For a webhook endpoint, which one process at a time serves: when to look at its deliveries next (NULL if
+    # none is pending), and that process's lease.
+    due_at = models.DateTimeField(_("due at"), null=True, editable=False, db_index=True)
+    lease_token = models.UUIDField(_("lease token"), null=True, editable=False)
+    lease_expires_at = models.DateTimeField(_("lease ends at"), null=True, editable=False)
     created_at = models.DateTimeField(_("created at"), db_default=DatabaseNow())
 
     class Meta:

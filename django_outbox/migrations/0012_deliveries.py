@@ -33,6 +33,20 @@ class Migration(migrations.Migration):
                     models.DateTimeField(blank=True, null=True, verbose_name="not before"),
                 ),
                 (
+                    "due_at",
+                    models.DateTimeField(
+                        db_index=True, editable=False, null=True, verbose_name="due at"
+                    ),
+                ),
+                (
+                    "lease_token",
+                    models.UUIDField(editable=False, null=True, verbose_name="lease token"),
+                ),
+                (
+                    "lease_expires_at",
+                    models.DateTimeField(editable=False, null=True, verbose_name="lease ends at"),
+                ),
+                (
                     "created_at",
                     models.DateTimeField(
                         db_default=django_outbox.databases.clock.DatabaseNow(),

@@ -147,15 +147,6 @@ class Migration(migrations.Migration):
                     "last_error",
                     models.CharField(blank=True, max_length=100, verbose_name="last error"),
                 ),
-                ("due_at", models.DateTimeField(editable=False, null=True, verbose_name="due at")),
-                (
-                    "lease_token",
-                    models.UUIDField(editable=False, null=True, verbose_name="lease token"),
-                ),
-                (
-                    "lease_expires_at",
-                    models.DateTimeField(editable=False, null=True, verbose_name="lease ends at"),
-                ),
             ],
             options={
                 "verbose_name": "webhook endpoint",
@@ -168,7 +159,6 @@ class Migration(migrations.Migration):
                 "required_db_features": ("supports_expression_defaults",),
                 "indexes": [
                     models.Index(fields=["owner", "tenant"], name="django_outbox_endpoint_owner"),
-                    models.Index(fields=["due_at"], name="django_outbox_endpoint_due"),
                 ],
             },
         ),

@@ -50,6 +50,7 @@ def capture(published: Sequence[Message]) -> list[CapturedWebhook]:
     create_deliveries(published)
     store, schedule = store_for(), Schedule()
     lease, captured = Lease.new(timedelta(hours=1), "drain"), list[CapturedWebhook]()
+    schedule.sweep()  # A test's transaction never commits, so the endpoint functions have marked nothing.
     ids = list(schedule.due().values_list("pk", flat=True))
     targets, errors = read_targets(schedule.acquire(ids, lease).order_by("pk"))
     for error in errors.values():

@@ -1,6 +1,7 @@
 """The functions with which a project manages endpoints.
 
-They use the outbox's database, and take part in the caller's transaction if there is one.
+They use the outbox's database, and take part in the caller's transaction if there is one. That transaction
+never locks the endpoint's ``Destination`` row, because relays and senders would wait for it: such work follows the commit.
 """
 
 from __future__ import annotations
@@ -8,12 +9,14 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, TypedDict, Unpack
 from uuid import UUID, uuid4
 
 from django.core.exceptions import ValidationError
+from django.db import transaction
 from django.db.models import Exists, Model, OuterRef, QuerySet
 from django.utils.translation import gettext
 
@@ -21,6 +24,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.deliveries import changes
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.encryption.tenancy import configured
 from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
@@ -33,7 +37,7 @@ from django_outbox.models import (
 from django_outbox.producer import uuid7
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner
-from django_outbox.webhooks.outgoing.models import KIND, Attempt, Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import new_delivery
 from django_outbox.webhooks.outgoing.schedule import Schedule
 from django_outbox.webhooks.outgoing.validation import cleaned, owner_key
@@ -118,7 +122,7 @@ def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
     new = cleaned(values)
     with _locked(endpoint) as (_, save):
         if "url" in new:
-            _send_without_waiting(endpoint)
+            _mark_due(endpoint, ends_wait=True)
             new |= _NO_FAILURES
         save(**new)
 
@@ -127,12 +131,8 @@ def delete_endpoint(endpoint: Endpoint) -> None:
     """Delete the endpoint, the events that wait for it, and its attempts."""
     alias = outbox_alias()
     with database_for(alias).transaction():
-        destination = Destination.objects.using(alias).filter(pk=endpoint.pk, kind=KIND)
-        # The lock keeps a fan-out from adding deliveries after they were deleted.
-        list(destination.select_for_update().values_list("pk"))
-        destination.delete()
-        Attempt.objects.using(alias).filter(endpoint_id=endpoint.pk).delete()
         Endpoint.objects.using(alias).filter(pk=endpoint.pk).only("pk").delete()
+        _after_commit(partial(Schedule().clean_up, endpoint.pk))
 
 
 def rotate_secret(
@@ -186,7 +186,7 @@ def send_test_event(endpoint: Endpoint) -> UUID:
     """
     payload = {"endpoint_id": endpoint.pk}
     message = Message(id=uuid7(), topic=TEST_TOPIC, body=json.dumps(payload))
-    with _sending_to(endpoint, EndpointState.ACTIVE):
+    with database_for(outbox_alias()).transaction(), _sending_to(endpoint, EndpointState.ACTIVE):
         OutboxMessage.objects.using(outbox_alias()).create(
             message_id=message.id,
             topic=message.topic,
@@ -197,7 +197,8 @@ def send_test_event(endpoint: Endpoint) -> UUID:
             status=Status.PUBLISHED,
             published_at=DatabaseNow(),
         )
-        store_for().insert([new_delivery(endpoint.pk, message, is_ordered=False)])
+        delivery = new_delivery(endpoint.pk, message, is_ordered=False)
+        Delivery.objects.using(outbox_alias()).create(**delivery._asdict())
     return message.id
 
 
@@ -209,7 +210,11 @@ def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
     """
     delivery = _deliveries(endpoint).filter(message_id=message_id)
     with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED):
-        return bool(changes.reset(delivery) or delivery.open().update(available_at=DatabaseNow()))
+        if changes.reset(delivery):
+            return True
+        # A leased delivery is about to be sent, and its sender would have to wait for the lock.
+        delivery.open().filter(lease_token=None).update(available_at=DatabaseNow())
+        return bool(delivery.exists())
 
 
 def replay_events(
@@ -270,9 +275,11 @@ def _deliveries(endpoint: Endpoint) -> DeliveryQuerySet:
 @contextmanager
 def _sending_to(endpoint: Endpoint, *states: EndpointState) -> Iterator[None]:
     """Refuse an endpoint that is in another state, and tell the senders about what the block has queued."""
-    state = (
-        Endpoint.objects.using(outbox_alias()).values_list("state", flat=True).get(pk=endpoint.pk)
-    )
+    rows = Endpoint.objects.using(outbox_alias())
+    if database_for(rows.db).is_in_transaction:
+        # If it were disabled or deleted now, a sender would wait for the deliveries that the block locks.
+        rows = rows.select_for_update()
+    state = rows.values_list("state", flat=True).get(pk=endpoint.pk)
     if state not in states:
         raise ValidationError(
             gettext("Endpoint %(id)s is %(state)s. Resume it first."),
@@ -280,7 +287,7 @@ def _sending_to(endpoint: Endpoint, *states: EndpointState) -> Iterator[None]:
             params={"id": endpoint.pk, "state": EndpointState(state).label},
         )
     yield
-    Schedule().mark_due([endpoint.pk])
+    _mark_due(endpoint)
 
 
 def _set_state(endpoint: Endpoint, state: EndpointState, only_from: list[EndpointState]) -> bool:
@@ -291,15 +298,27 @@ def _set_state(endpoint: Endpoint, state: EndpointState, only_from: list[Endpoin
         # Time without requests must not count as time without success.
         failures = _NO_FAILURES if state is EndpointState.ACTIVE else {}
         save(state=state, disabled_reason=reason, state_changed_at=DatabaseNow(), **failures)
-        _send_without_waiting(endpoint)
-        Schedule().mark_due([endpoint.pk])
+        _mark_due(endpoint, ends_wait=True)
     endpoint.refresh_from_db(using=outbox_alias(), fields=["state_changed_at"])
     return True
 
 
-def _send_without_waiting(endpoint: Endpoint) -> None:
-    Destination.objects.using(outbox_alias()).filter(pk=endpoint.pk).update(not_before=None)
-    store_for().wake()
+def _mark_due(endpoint: Endpoint, *, ends_wait: bool = False) -> None:
+    _after_commit(partial(Schedule().mark_due, [endpoint.pk], ends_wait=ends_wait))
+
+
+def _after_commit(work: Callable[[], None]) -> None:
+    """Run the function after the commit, in the tenant that is active now.
+
+    An error is only logged, because the change has been committed and the senders' next scan will notice it.
+    """
+    hook, tenant = configured(), current_tenant()
+
+    def run() -> None:
+        with hook.activate(tenant) if hook and tenant != current_tenant() else nullcontext():
+            work()
+
+    transaction.on_commit(run, using=outbox_alias(), robust=True)
 
 
 @contextmanager
@@ -308,8 +327,6 @@ def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]
     alias = outbox_alias()
     rows = Endpoint.objects.using(alias).filter(pk=endpoint.pk)
     with database_for(alias).transaction():
-        # In the same order as the fan-out and the senders.
-        list(Destination.objects.using(alias).filter(pk=endpoint.pk).select_for_update().only("pk"))
         row = rows.select_for_update().only("state", "revision").get()
 
         def save(**values: Any) -> None:

@@ -72,12 +72,6 @@ class Endpoint(models.Model):
     is_failing = models.BooleanField(_("failing"), default=False)
     last_error = models.CharField(_("last error"), max_length=100, blank=True)
 
-    # When a sender should next look at the deliveries. NULL means that none is pending.
-    due_at = models.DateTimeField(_("due at"), null=True, editable=False)
-    # Only the sender with the lease sends to the endpoint, so its limits hold across processes.
-    lease_token = models.UUIDField(_("lease token"), null=True, editable=False)
-    lease_expires_at = models.DateTimeField(_("lease ends at"), null=True, editable=False)
-
     class Meta:
         required_db_features = DATABASE_FEATURES
         verbose_name = _("webhook endpoint")
@@ -89,7 +83,6 @@ class Endpoint(models.Model):
         ]
         indexes = [
             models.Index(name="django_outbox_endpoint_owner", fields=["owner", "tenant"]),
-            models.Index(name="django_outbox_endpoint_due", fields=["due_at"]),
         ]
 
     def __str__(self) -> str:

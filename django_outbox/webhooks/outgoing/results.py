@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, fields
 from typing import Any, Final, NamedTuple
 
@@ -92,6 +92,16 @@ def record_missed(store: DeliveryStore, endpoint_id: int) -> None:
         pass
 
 
+def record_unreadable(store: DeliveryStore, ids: Collection[int]) -> None:
+    """Note on the endpoints that their URL or secrets cannot be decrypted. Skip those that are being changed."""
+    endpoints = Endpoint.objects.using(store.database.alias)
+    with store.database.transaction():
+        free = endpoints.filter(pk__in=ids).select_for_update(skip_locked=True)
+        endpoints.filter(pk__in=list(free.values_list("pk", flat=True))).update(
+            last_error=UNREADABLE
+        )
+
+
 def _settle_failure(store: DeliveryStore, sent: Sent) -> None:
     _, delivery, result = sent
     attempts, jitter = delivery.failures + 1, random.random()  # noqa: S311 - spreads load
@@ -109,7 +119,9 @@ def _update_health(alias: str, sent: Sequence[Sent]) -> None:
     for each in sent:
         by_endpoint[each.target.id].append(each)
     settings, endpoints = webhook_settings(), Endpoint.objects.using(alias)
-    rows = endpoints.filter(pk__in=by_endpoint, state=EndpointState.ACTIVE).select_for_update()
+    # A locked endpoint is being changed, perhaps in a long transaction. Its next request updates its health.
+    active = endpoints.filter(pk__in=by_endpoint, state=EndpointState.ACTIVE)
+    rows = active.select_for_update(skip_locked=True)
     columns: tuple[Any, ...] = ("pk", "revision", "owner", "tenant", DatabaseNow(), *_HEALTH)
     updates = defaultdict(list)
     for pk, revision, owner, tenant, now, *stored in rows.order_by("pk").values_list(*columns):

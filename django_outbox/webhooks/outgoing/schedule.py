@@ -1,8 +1,11 @@
 """Which endpoints have work, and which sender serves each of them.
 
-``Endpoint.due_at`` is an index over the deliveries, so that a sender finds work without reading the rows of idle
+``Destination.due_at`` is an index over the deliveries, so that a sender finds work without reading the rows of idle
 endpoints. Whoever creates or reopens deliveries calls ``mark_due`` afterwards, and a sender computes the column again
-when it releases the endpoint. Both lock the endpoint's row, so a new delivery is seen by at least one of them.
+when it releases the endpoint. Both lock the destination's row, so a new delivery is seen by at least one of them.
+
+A project's transaction may lock an ``Endpoint`` row for any length of time, so relays and senders never wait for that
+row. They wait for the ``Destination`` row, which only their own short transactions lock.
 """
 
 from __future__ import annotations
@@ -16,14 +19,17 @@ from typing import Final
 from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Subquery, When
 from django.db.models.expressions import Combinable
 
-from django_outbox.databases.base import chunks
+from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination
-from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.models import KIND, Attempt, Endpoint, EndpointState
 
 _FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
+_HAS_NO_SENDER: Final = Q(destination__lease_expires_at=None) | Q(
+    destination__lease_expires_at__lte=DatabaseNow()
+)
 _MAY_SEND: Final = Q(destination__not_before=None) | Q(destination__not_before__lte=DatabaseNow())
 _DISABLED: Final = Q(state=EndpointState.DISABLED)
 _DUE_NOW: Final = Case(When(due_at__lt=DatabaseNow(), then=F("due_at")), default=DatabaseNow())
@@ -36,11 +42,12 @@ def pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
     ).order_by("available_at")
 
 
-#: For a queryset of endpoints: when the first pending delivery is due.
+#: For a queryset of endpoints or destinations: when the first pending delivery is due.
 FIRST_DUE: Final = Subquery(pending_deliveries(OuterRef("pk")).values("available_at")[:1])
 _MAY_UNBLOCK: Final = Exists(
     Delivery.objects.filter(destination_id=OuterRef("pk"), may_unblock=True)
 )
+_ENDPOINT: Final = Endpoint.objects.filter(pk=OuterRef("pk"))
 
 
 class Schedule:
@@ -50,52 +57,89 @@ class Schedule:
         self._store = store_for(alias)
         self._database = self._store.database
         self._endpoints = Endpoint.objects.using(self._database.alias)
+        self._destinations = Destination.objects.using(self._database.alias)
 
-    def mark_due(self, ids: Collection[int]) -> None:
-        """Tell the senders that these endpoints have deliveries to look at."""
+    def mark_due(self, ids: Collection[int], *, ends_wait: bool = False) -> None:
+        """Tell the senders that these endpoints have deliveries to look at.
+
+        With ``ends_wait``, the endpoints also stop waiting after a failure or for their rate limit.
+        """
+        wait = {"not_before": None} if ends_wait else {}
 
         def mark() -> None:
             with self._database.transaction():
                 for chunk in chunks(sorted(ids)):
-                    self._endpoints.filter(pk__in=chunk).update(due_at=_DUE_NOW)
+                    self._destinations.filter(pk__in=chunk).update(due_at=_DUE_NOW, **wait)
                 self._store.wake()
 
         if ids:
             self._database.retrying(mark)
 
     def sweep(self) -> None:
-        """Find the endpoints whose deliveries were reopened without ``mark_due``, as a replay of a message does."""
+        """Find the endpoints whose deliveries were reopened without ``mark_due``, as a replay of a message does.
+
+        Also finish the deletion of endpoints, in case the process that deleted one ended right after its commit.
+        """
+        destinations = self._destinations.filter(kind=KIND)
         with self._database.transaction() as cursor:
             self._database.walk_indexes(cursor)
-            unmarked = self._endpoints.filter(Q(due_at=None) | Q(due_at__gt=DatabaseNow()))
+            unmarked = destinations.filter(Q(due_at=None) | Q(due_at__gt=DatabaseNow()))
             found = unmarked.alias(first=FIRST_DUE).filter(
                 Q(first__lte=DatabaseNow()) | Q(_MAY_UNBLOCK)
             )
             ids = list(found.values_list("pk", flat=True))
         self.mark_due(ids)
+        for deleted in destinations.filter(~Exists(_ENDPOINT)).values_list("pk", flat=True):
+            self.clean_up(deleted)
+
+    def clean_up(self, endpoint_id: int) -> None:
+        """Delete the deliveries, the attempts and the destination of an endpoint, if it has been deleted."""
+        destination = self._destinations.filter(~Exists(_ENDPOINT), pk=endpoint_id, kind=KIND)
+        if not destination.exists():
+            return
+        alias = self._database.alias
+        # A sender may still be recording results, and must not have to wait for one long statement.
+        for rows in (
+            Delivery.objects.using(alias).filter(destination_id=endpoint_id),
+            Attempt.objects.using(alias).filter(endpoint_id=endpoint_id),
+        ):
+            ids, last = rows.order_by("id").values_list("id", flat=True), 0
+            while chunk := list(ids.filter(id__gt=last)[:ROWS_PER_STATEMENT]):
+                self._database.retrying(rows.filter(id__in=chunk).only("id").delete)
+                last = chunk[-1]
+
+        def delete() -> None:
+            with self._database.transaction():
+                # The lock keeps a fan-out from adding deliveries after they were deleted.
+                locked = self._destinations.filter(pk=endpoint_id).select_for_update()
+                list(locked.values_list("pk"))
+                self._destinations.filter(pk=endpoint_id).delete()
+
+        self._database.retrying(delete)
 
     def due(self) -> QuerySet[Endpoint]:
         """Return the endpoints that wait for a sender, the longest waiting first."""
-        waiting = self._endpoints.filter(_FREE, _MAY_SEND | _DISABLED, due_at__lte=DatabaseNow())
-        return waiting.exclude(state=EndpointState.PAUSED).order_by("due_at")
+        waiting = self._endpoints.filter(
+            _HAS_NO_SENDER, _MAY_SEND | _DISABLED, destination__due_at__lte=DatabaseNow()
+        )
+        return waiting.exclude(state=EndpointState.PAUSED).order_by("destination__due_at")
 
     def acquire(self, ids: Collection[int], lease: Lease) -> QuerySet[Endpoint]:
         """Lease those of the endpoints that are still due, and return a queryset of them."""
-        chosen = self._endpoints.filter(pk__in=ids)
-        free = chosen.filter(_FREE)
+        free = self._destinations.filter(_FREE, pk__in=ids)
         self._database.retrying(
             lambda: free.update(lease_token=lease.token, lease_expires_at=_after(lease.seconds))
         )
-        return chosen.filter(lease_token=lease.token)
+        return self._endpoints.filter(pk__in=ids, destination__lease_token=lease.token)
 
     def revisions(self, ids: Collection[int], lease: Lease) -> dict[int, int]:
         """Return the revision of each of the endpoints that still has this lease."""
-        held = self._endpoints.filter(pk__in=ids, lease_token=lease.token)
+        held = self._endpoints.filter(pk__in=ids, destination__lease_token=lease.token)
         return dict(held.values_list("pk", "revision"))
 
     def extend(self, ids: Collection[int], lease: Lease) -> None:
         """Renew the lease of the endpoints that still have it."""
-        held = self._endpoints.filter(pk__in=ids, lease_token=lease.token)
+        held = self._destinations.filter(pk__in=ids, lease_token=lease.token)
         self._database.retrying(lambda: held.update(lease_expires_at=_after(lease.seconds)))
 
     def release(self, waits: Mapping[int, float], lease: Lease) -> None:
@@ -104,12 +148,13 @@ class Schedule:
         def release() -> None:
             with self._database.transaction() as cursor:
                 self._database.walk_indexes(cursor)
-                # The fan-out locks destinations before endpoints too.
+                # All rows are locked first, in the same order as by the fan-out.
+                rows = self._destinations.filter(pk__in=waits).select_for_update().order_by("pk")
+                tokens = list(rows.values_list("pk", "lease_token"))
                 self._hold_back({each: wait for each, wait in waits.items() if wait > 0})
-                held = self._endpoints.filter(pk__in=waits, lease_token=lease.token)
-                ids = list(held.select_for_update().order_by("pk").values_list("pk", flat=True))
+                ids = [pk for pk, token in tokens if token == lease.token]
                 for due_at, same in self._next_due(ids).items():
-                    self._endpoints.filter(pk__in=same).update(
+                    self._destinations.filter(pk__in=same).update(
                         due_at=due_at, lease_token=None, lease_expires_at=None
                     )
 
@@ -121,8 +166,7 @@ class Schedule:
             # Similar waits share a statement.
             by_wait[ceil(wait * 10) / 10 if wait > 0.5 else wait].append(endpoint_id)
         for wait, ids in by_wait.items():
-            destinations = Destination.objects.using(self._database.alias).filter(pk__in=ids)
-            destinations.update(not_before=_after(wait))
+            self._destinations.filter(pk__in=ids).update(not_before=_after(wait))
 
     def _next_due(self, ids: Collection[int]) -> dict[datetime | None, list[int]]:
         """Group the endpoints by their next due time. One that has more to do goes to the back of the queue."""

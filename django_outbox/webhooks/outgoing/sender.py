@@ -31,7 +31,7 @@ from django_outbox.transports.base import Stop
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import health_events
 from django_outbox.webhooks.outgoing.models import EndpointState
-from django_outbox.webhooks.outgoing.results import UNREADABLE, Sent, record, record_missed
+from django_outbox.webhooks.outgoing.results import Sent, record, record_missed, record_unreadable
 from django_outbox.webhooks.outgoing.schedule import Schedule
 from django_outbox.webhooks.outgoing.targets import read_targets
 
@@ -278,8 +278,9 @@ class Sender:
         leased_at, leased = monotonic(), self._schedule.acquire(ids, self._lease)
         targets, errors = read_targets(leased)
         waits = dict.fromkeys(errors, KEY_WAIT.total_seconds())
+        if errors:
+            record_unreadable(self._store, errors)
         for endpoint_id, error in errors.items():
-            leased.filter(pk=endpoint_id).update(last_error=UNREADABLE)
             logger.error(
                 "The URL or the secrets of webhook endpoint %d could not be decrypted (%s).",
                 endpoint_id,

@@ -66,18 +66,20 @@ class WebhookStatus(StatusExtension):
             **{name: Count("pk", filter=condition) for name, condition in _COUNTED.items()}
         )
         since = Greatest(
-            "due_at",
-            Coalesce("destination__not_before", F("due_at")),
-            Coalesce("lease_expires_at", F("due_at")),
+            "destination__due_at",
+            Coalesce("destination__not_before", F("destination__due_at")),
+            Coalesce("destination__lease_expires_at", F("destination__due_at")),
         )
         unserved = Schedule(database).due().annotate(since=since).order_by("since")
         answering = endpoints.filter(
-            _ACTIVE, failures=0, rate_limit=None, due_at__lte=DatabaseNow()
+            _ACTIVE, failures=0, rate_limit=None, destination__due_at__lte=DatabaseNow()
         )
         with database_for(database).transaction() as cursor:
             database_for(database).walk_indexes(cursor)
             firsts = list(
-                answering.order_by("due_at").values_list(FIRST_DUE, flat=True)[:_INSPECTED]
+                answering.order_by("destination__due_at").values_list(FIRST_DUE, flat=True)[
+                    :_INSPECTED
+                ]
             )
         figures = _Figures(
             counts,

@@ -49,7 +49,7 @@ def test_retries_follow_the_schedule_under_one_id_and_then_end(endpoint, receive
         delivery = Delivery.objects.get()
         waits = delivery.available_at - delivery.last_attempted_at
         assert delay <= waits <= delay * 1.1 + timedelta(minutes=1)
-        assert Endpoint.objects.get().due_at == delivery.available_at
+        assert Destination.objects.get().due_at == delivery.available_at
         assert send() == 0
 
     assert (retry_now(), retry_now()) == (1, 0)

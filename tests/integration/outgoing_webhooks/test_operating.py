@@ -35,7 +35,7 @@ def problems():
 def test_a_missing_or_slow_sender_is_diagnosed(endpoint):
     endpoint(), place(), Relay().drain()
     assert problems() == []
-    Endpoint.objects.update(due_at=ago(hours=1))
+    Destination.objects.update(due_at=ago(hours=1))
     assert problems() == ["no_webhook_sender"]
     Destination.objects.update(not_before=ago(seconds=1))
     assert problems() == []

@@ -10,7 +10,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from django_outbox import webhooks
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, Destination
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Attempt, Endpoint
 from django_outbox.webhooks.outgoing import sender
@@ -59,7 +59,7 @@ def test_the_rate_limit_holds_across_senders_and_turns(endpoint):
 def test_a_slow_rate_limit_frees_the_sender(endpoint):
     endpoint(rate_limit=1 / 600), place(), place()
     assert (send(), send()) == (1, 0)
-    assert Endpoint.objects.get().lease_token is None
+    assert Destination.objects.get().lease_token is None
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
@@ -101,7 +101,7 @@ def test_a_running_sender_notices_a_pause_and_a_new_url(endpoint, receiver):
     with senders():
         wait_until(lambda: receiver.requests, "sending has begun")
         webhooks.pause_endpoint(made)
-        wait_until(lambda: Endpoint.objects.get().lease_token is None, "the sender lets go")
+        wait_until(lambda: Destination.objects.get().lease_token is None, "the sender lets go")
         before = len(receiver.requests)
         assert Delivery.objects.due().count() == 100 - before > 0
         webhooks.update_endpoint(made, url=receiver.url("/new"), rate_limit=None)
@@ -157,7 +157,7 @@ def test_another_sender_takes_over_from_one_that_was_killed(endpoint, receiver):
     receiver.released.set()
     assert send() == 0
 
-    for model in (Endpoint, Delivery):
+    for model in (Destination, Delivery):
         model.objects.exclude(lease_token=None).update(lease_expires_at=timezone.now())
 
     assert send() == 3
