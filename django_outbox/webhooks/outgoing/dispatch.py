@@ -25,6 +25,8 @@ from django_outbox.webhooks.outgoing.targets import Target
 
 #: The maximum number of idle endpoints whose HTTP connections are kept open.
 _IDLE_CLIENTS: Final = 50
+#: If an endpoint must wait for longer than this many seconds after a failure, recording that is not urgent.
+_LONG_REST: Final = 0.5
 
 
 class Job(NamedTuple):
@@ -148,7 +150,9 @@ class Dispatcher:
                 self.results.append(Sent(target, job.delivery, result))
         finally:
             channel.tasks.discard(asyncio.current_task())
-            if not channel.tasks or target.ordered:
+            # The sender records such failures at its next regular wake-up, where many share their statements.
+            is_resting = channel.failures and channel.not_before > monotonic() + _LONG_REST
+            if (not channel.tasks or target.ordered) and not is_resting:
                 self._wake()
 
     def _adapt(self, channel: Channel, result: Result) -> None:
