@@ -205,8 +205,12 @@ def memory(options):
         deliveries(destination(), count)
         with Child(command, json.dumps(DATABASE), "batch", "outbox_consume", "--once") as child:
             child.wait_to_hear("started")
+            vacuumed = time.monotonic()
             while child.is_alive:
                 time.sleep(0.5)
+                if time.monotonic() > vacuumed + 60:  # A test server may have no autovacuum.
+                    sql("VACUUM django_outbox_delivery")
+                    vacuumed = time.monotonic()
             found[f"{count:,} deliveries"] = float(child.hear())
         assert sql("SELECT count(*) FROM sink") == [(count,)]
     return found, "MiB"
