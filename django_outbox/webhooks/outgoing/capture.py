@@ -1,4 +1,6 @@
-"""Deliver webhooks to a list instead of sending them. This is the part of ``outbox.drain()`` for webhooks."""
+"""Collect outgoing webhooks in a list instead of sending them, for the test helper
+``outbox.drain()``.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +30,15 @@ _ROWS: Final = 500
 
 @dataclass(frozen=True, slots=True)
 class CapturedWebhook:
-    """A request that a sender would have made."""
+    """An outgoing webhook request that was recorded in a test instead of being sent."""
 
     endpoint_id: int
     url: str = field(repr=False)
     topic: str
     headers: dict[str, str] = field(repr=False)
-    """The three Standard Webhooks headers, with a valid signature."""
+    """The headers ``webhook-id``, ``webhook-timestamp`` and ``webhook-signature``. The signature is
+    valid.
+    """
     body: bytes = field(repr=False)
 
     @property
@@ -44,7 +48,11 @@ class CapturedWebhook:
 
 
 def capture(published: Sequence[Message]) -> list[CapturedWebhook]:
-    """Create the deliveries of the messages, and record every due delivery as if it had succeeded."""
+    """Return the webhook requests that are due after publishing these messages, without sending
+    them.
+
+    The messages' deliveries are created first. Every due delivery is then recorded as successful.
+    """
     if not declared_events():
         return []
     create_deliveries(published)

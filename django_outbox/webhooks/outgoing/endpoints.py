@@ -51,7 +51,7 @@ _NO_FAILURES: Final = {"failures": 0, "failing_since": None}
 
 
 class Options(TypedDict, total=False):
-    """The optional settings of an endpoint."""
+    """The optional keyword arguments of ``create_endpoint``."""
 
     description: str
     personal_fields: Sequence[str]
@@ -61,7 +61,9 @@ class Options(TypedDict, total=False):
 
 
 class Changes(Options, total=False):
-    """The settings of an endpoint that can be changed."""
+    """The keyword arguments of ``update_endpoint``: the settings of an endpoint that can be
+    changed.
+    """
 
     url: str
     topics: Sequence[str]
@@ -112,8 +114,8 @@ def endpoints_of(owner: Model | str | int | UUID | Owner) -> QuerySet[Endpoint]:
 def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
     """Change the ``url``, the ``topics`` or the options that ``create_endpoint`` takes.
 
-    Events that are already waiting go to the new URL, with the new grants. New ``topics`` and a new value of
-    ``ordered`` apply only to later events.
+    Events that are already waiting go to the new URL, with the new ``personal_fields``. New
+    ``topics`` and a new value of ``ordered`` apply only to later events.
 
     :raises ValidationError: If a value is invalid. Nothing is changed then.
     """
@@ -163,7 +165,11 @@ def pause_endpoint(endpoint: Endpoint) -> bool:
 
 
 def disable_endpoint(endpoint: Endpoint) -> bool:
-    """Stop sending to the endpoint, and record its events as missed. Return False if it was disabled already."""
+    """Stop sending to the endpoint, and return False if it was already disabled.
+
+    Unlike during a pause, its events do not wait. They are recorded as missed, and are sent only if
+    ``replay_events`` is called.
+    """
     allowed = [EndpointState.ACTIVE, EndpointState.PAUSED]
     return _set_state(endpoint, EndpointState.DISABLED, only_from=allowed)
 
@@ -274,7 +280,11 @@ def _deliveries(endpoint: Endpoint) -> DeliveryQuerySet:
 
 @contextmanager
 def _sending_to(endpoint: Endpoint, *states: EndpointState) -> Iterator[None]:
-    """Refuse an endpoint that is in another state, and tell the senders about what the block has queued."""
+    """Wrap code that queues events for an endpoint, and notify the sending processes afterwards.
+
+    :raises ValidationError: If the endpoint is not in one of ``states``. The block then does not
+        run.
+    """
     rows = Endpoint.objects.using(outbox_alias())
     if database_for(rows.db).is_in_transaction:
         # If it were disabled or deleted now, a sender would wait for the deliveries that the block locks.

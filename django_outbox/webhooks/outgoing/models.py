@@ -22,13 +22,15 @@ class EndpointState(models.TextChoices):
 
     ACTIVE = "active", _("active")
     PAUSED = "paused", _("paused")
-    """Its events wait, and are sent when it is resumed."""
+    """The endpoint gets no requests. Its events wait, and are sent when it is resumed."""
     DISABLED = "disabled", _("disabled")
-    """Its events are recorded as missed, and are sent only if they are replayed."""
+    """The endpoint gets no requests. Its events are recorded as missed, and need a replay to be
+    sent.
+    """
 
 
 class Endpoint(models.Model):
-    """A URL that receives the events of one owner.
+    """A customer's URL that receives webhooks for the events of one owner, such as an account.
 
     Create and change endpoints with the functions in ``django_outbox.webhooks``, not with ``save()``.
     """
@@ -90,7 +92,7 @@ class Endpoint(models.Model):
 
 
 class Attempt(models.Model):
-    """One request to an endpoint, and its result."""
+    """A log entry for one HTTP request to a webhook endpoint, and its result."""
 
     id = models.BigAutoField(primary_key=True)
     endpoint = models.ForeignKey(
@@ -124,7 +126,7 @@ class Attempt(models.Model):
 
 
 class DeclaredEvent(models.Model):
-    """An event type that had opted in to webhooks at the last ``migrate``.
+    """A record that an event type was decorated with ``@webhook_event`` when ``migrate`` last ran.
 
     It tells a relay that still runs older code to leave such events to a newer relay.
     """

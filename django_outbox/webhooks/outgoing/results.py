@@ -30,7 +30,7 @@ _HEALTH: Final = tuple(each.name for each in fields(Health))
 
 
 class Sent(NamedTuple):
-    """A request that has ended."""
+    """A finished webhook request: its endpoint, its delivery and its result."""
 
     target: Target
     delivery: ClaimedDelivery
@@ -38,9 +38,13 @@ class Sent(NamedTuple):
 
 
 def record(store: DeliveryStore, sent: Sequence[Sent], unhealthy: set[int]) -> list[AttemptRecord]:
-    """Record the results in one transaction, and return the new attempts. All deliveries must have the same lease.
+    """Store the results of webhook requests in one transaction, and return the attempts that were
+    logged.
 
-    ``unhealthy`` has the ids of the endpoints that have failures in their row or among the results.
+    This updates the deliveries and the endpoints' health. All deliveries must have the same lease.
+
+    ``unhealthy`` has the ids of the endpoints whose health may change, because they have failed
+    before or have a failure among these results.
     """
     database = store.database
     succeeded = [each.delivery for each in sent if each.result.error is None]

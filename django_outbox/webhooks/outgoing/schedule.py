@@ -51,7 +51,10 @@ _ENDPOINT: Final = Endpoint.objects.filter(pk=OuterRef("pk"))
 
 
 class Schedule:
-    """The endpoints in one database. Every method uses the calling thread's connection."""
+    """Finds the webhook endpoints that have due deliveries, and manages the leases on them.
+
+    It works on one database. Every method uses the calling thread's connection.
+    """
 
     def __init__(self, alias: str | None = None) -> None:
         self._store = store_for(alias)
@@ -118,14 +121,17 @@ class Schedule:
         self._database.retrying(delete)
 
     def due(self) -> QuerySet[Endpoint]:
-        """Return the endpoints that wait for a sender, the longest waiting first."""
+        """Return the endpoints that have due deliveries and no active lease, longest waiting first.
+
+        Paused endpoints, and those that must wait after a failure, are left out.
+        """
         waiting = self._endpoints.filter(
             _HAS_NO_SENDER, _MAY_SEND | _DISABLED, destination__due_at__lte=DatabaseNow()
         )
         return waiting.exclude(state=EndpointState.PAUSED).order_by("destination__due_at")
 
     def acquire(self, ids: Collection[int], lease: Lease) -> QuerySet[Endpoint]:
-        """Lease those of the endpoints that are still due, and return a queryset of them."""
+        """Lease those of the given endpoints that no other process has leased, and return them."""
         free = self._destinations.filter(_FREE, pk__in=ids)
         self._database.retrying(
             lambda: free.update(lease_token=lease.token, lease_expires_at=_after(lease.seconds))
@@ -133,7 +139,10 @@ class Schedule:
         return self._endpoints.filter(pk__in=ids, destination__lease_token=lease.token)
 
     def revisions(self, ids: Collection[int], lease: Lease) -> dict[int, int]:
-        """Return the revision of each of the endpoints that still has this lease."""
+        """Return ``Endpoint.revision`` by id for those of the endpoints that still have this lease.
+
+        A sender compares the revisions to notice that an endpoint has been changed.
+        """
         held = self._endpoints.filter(pk__in=ids, destination__lease_token=lease.token)
         return dict(held.values_list("pk", "revision"))
 
@@ -143,7 +152,10 @@ class Schedule:
         self._database.retrying(lambda: held.update(lease_expires_at=_after(lease.seconds)))
 
     def release(self, waits: Mapping[int, float], lease: Lease) -> None:
-        """End the lease of endpoints. ``waits`` has the seconds for which each must not get a request."""
+        """End the lease on endpoints, and store when each of them is next due.
+
+        ``waits`` maps each endpoint's id to the seconds for which it must not get another request.
+        """
 
         def release() -> None:
             with self._database.transaction() as cursor:

@@ -1,4 +1,5 @@
-"""The sender: it leases due endpoints, keeps their requests going, and records the results.
+"""The loop that sends outgoing webhooks: it leases endpoints, claims deliveries and records
+results.
 
 Everything here runs in one thread and uses the database. The requests run in the thread of ``dispatch``.
 """
@@ -48,11 +49,12 @@ logger = logging.getLogger("django_outbox.webhooks")
 
 #: The longest sleep, in seconds. A result is recorded, and a stop is noticed, within this time.
 _TICK: Final = 0.25
-#: Seconds between two checks whether a leased endpoint was changed.
+#: Seconds between two checks of whether a leased endpoint was changed.
 _WATCH: Final = 0.5
-#: Seconds between two searches for deliveries that no endpoint is marked as due for.
+#: Seconds between two searches for due deliveries whose endpoint is not marked as due.
 _SWEEP: Final = 30.0
-#: A turn ends after this many seconds if the sender has no room for other endpoints.
+#: If the sender is serving its maximum number of endpoints, it releases each one after this many
+#: seconds, so that other endpoints are served too.
 _FAIR_TURN: Final = 2.0
 #: An endpoint that has to wait for longer than this many seconds is released.
 _SHORT_WAIT: Final = 1.0
@@ -119,7 +121,7 @@ class Sender:
                 pass
 
     def run_due(self, stop: Stop) -> int:
-        """Send what is due now, and return the number of requests."""
+        """Send the webhooks that are due now, and return the number of requests that were made."""
         before = self.sent
         self.run(stop, until_empty=True)
         return self.sent - before
@@ -204,7 +206,11 @@ class Sender:
             self._renew_at = now + self._slack / 3
 
     def _halt(self, *, everything: bool) -> None:
-        """Give back the deliveries that will not be sent in this turn."""
+        """Release the queued deliveries of the endpoints that this sender should stop serving.
+
+        That is the case if an endpoint was changed, must wait after a failure, or should make room
+        for others. With ``everything``, it applies to all endpoints.
+        """
         now, is_full = monotonic(), len(self._turns) >= self._settings.concurrency
         for turn in self._turns.values():
             if (
@@ -274,7 +280,7 @@ class Sender:
         return chosen, len(found) == room
 
     def _begin(self, ids: list[int]) -> None:
-        """Lease the endpoints, and start a turn for each one that can get requests."""
+        """Lease these endpoints, and start sending to each one that is active and can be decrypted."""
         leased_at, leased = monotonic(), self._schedule.acquire(ids, self._lease)
         targets, errors = read_targets(leased)
         waits = dict.fromkeys(errors, KEY_WAIT.total_seconds())
@@ -305,7 +311,9 @@ class Sender:
 
 
 class _Alarm:
-    """Lets the sender sleep until the dispatcher's thread rings, or the database announces new deliveries."""
+    """Lets the webhook sender sleep until its requests need attention or new deliveries are
+    created.
+    """
 
     def __init__(self, listener: WorkListener | None) -> None:
         self._listener = listener
@@ -320,7 +328,10 @@ class _Alarm:
             self._bell.send(b"x")
 
     def listen(self) -> None:
-        """Forget earlier announcements. Call this before looking for work."""
+        """Start listening for new deliveries, and discard earlier notifications.
+
+        Call this before querying for due endpoints, so that no new delivery is missed.
+        """
         self._is_listening = self._listener is not None and self._listener.prepare()
 
     def sleep(self, seconds: float) -> bool:
