@@ -14,12 +14,13 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.causes import Cause
+from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.consumers.failures import failures_of, traceback_in
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.dead_letters import DeadLetter, read
+from django_outbox.operations.dead_letters import read
 from django_outbox.operations.story import Progress, Receiver, Story
 
 _KINDS = {

@@ -29,7 +29,8 @@ from django_outbox.operations.dead_letter_queues import dead_letter_queues
 from django_outbox.operations.dead_letter_table import DeadLetterTable
 from django_outbox.operations.prune import prune
 from django_outbox.operations.selection import Selection
-from django_outbox.operations.story import as_received
+from django_outbox.operations.states import with_state
+from django_outbox.operations.story import as_received, story_of
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
@@ -116,7 +117,7 @@ def test_each_delivery_has_its_own_state(outbox_settings, browse):
     assert ESCAPED in operator().post(letter, {"action": "reveal"}).content.decode()
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_the_local_publisher_shows_the_consumer_that_failed(outbox_settings):
     outbox_settings(PUBLISHERS=LOCAL, MAX_ATTEMPTS=2, **SLOW)
     broken = [True]
@@ -293,7 +294,7 @@ def test_a_success_does_not_touch_the_table():
     assert not [each for each in statements if "storedfailure" in each.sql]
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_causes_and_effects_are_linked_by_a_bounded_search(monkeypatch):
     def links(row):
         return {int(pk) for pk in re.findall(rf'href="{LIST}(\d+)/change/"', page_of(row))}
@@ -320,3 +321,20 @@ def test_a_handler_is_the_cause_of_what_it_enqueues(outbox_settings):
     [row] = send(1)
     consume()
     assert f"{LIST}{OutboxMessage.objects.get(topic='invoice.issued').pk}/change/" in page_of(row)
+
+
+@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+def test_the_story_is_found_on_mongodb(database, outbox_settings, monkeypatch):
+    """The test project cannot log in on MongoDB, so this test does not open the page."""
+    outbox_settings(PUBLISHERS=LOCAL, **SLOW)
+    monkeypatch.setattr(causation, "WINDOW", 1)
+    declare("ledger")
+    declare("stock", lambda message: enqueue("invoice.issued", {}))
+    with database.atomic():
+        sent = enqueue("order.placed", {})
+    Relay().drain()
+    row = with_state(OutboxMessage.objects.filter(pk=sent.pk)).get()
+    found = {each.name: each.progress for each in story_of(row, database.alias).receivers}
+    assert found == {"default": "retrying", "ledger": "retrying", "stock": "handled"}
+    [caused] = causation.caused_by(row, OutboxMessage.objects.all()).messages
+    assert causation.cause_of(caused, OutboxMessage.objects.all()) == row

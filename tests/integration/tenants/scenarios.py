@@ -3,6 +3,7 @@
 import io
 import json
 import os
+from contextlib import suppress
 from datetime import timedelta
 from uuid import uuid4
 
@@ -156,7 +157,8 @@ def story():
         for name in NAMES:
             with tenant(name), transaction.atomic(using=outbox_alias()):
                 rows[name] = enqueue("order.placed", {"text": name}, message_id=same)
-        relay()
+        with suppress(CommandError):  # The message of beta fails.
+            relay()
         for name, progress in zip(NAMES, ("handled", "retrying"), strict=True):
             is_shared = "django_outbox" in getattr(settings, "SHARED_APPS", ())
             with tenant(None if is_shared else name):
