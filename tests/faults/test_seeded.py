@@ -1,0 +1,71 @@
+"""A few short schedules of the seeded fault runner. seeded/README.md shows how to run more."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import django
+import pytest
+
+from tests.support.database_servers import MariaDBServer, PostgreSQLServer
+from tests.support.rabbitmq import Node
+
+SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
+EVERYTHING = {"webhooks": True, "tasks": django.VERSION >= (6, 0), "drop_stale": True}
+
+
+def run(folder, server, arguments, **options):
+    """Run one schedule, and return its result. The logs stay in the folder."""
+    SERVERS[server].require()
+    if options["broker"]:
+        Node.require()
+    command = [sys.executable, "-m", "tests.faults.seeded", f"--database={server}"]
+    command += [*arguments.split(), f"--options={json.dumps(options)}", f"--keep={folder}"]
+    root = Path(__file__).parents[2]
+    with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE) as runner:
+        try:
+            output, _ = runner.communicate()
+        finally:
+            runner.terminate()  # After a timeout, this lets the runner stop its servers.
+    assert output, "The runner has failed. See its error output."
+    result = json.loads(output)
+    assert runner.returncode == bool(result["violations"])
+    return result
+
+
+@pytest.mark.parametrize(
+    ("server", "seed", "options"),
+    [
+        ("postgresql", 1, {"broker": True, "combined": False, "batch": None, "concurrency": 1}),
+        ("mariadb", 2, {"broker": False, "combined": True, "batch": 20, "concurrency": 3}),
+    ],
+    ids=SERVERS,
+)
+def test_the_database_transport_keeps_its_guarantees(tmp_path, server, seed, options):
+    result = run(tmp_path, server, f"--seed={seed} --seconds=6", **EVERYTHING, **options)
+
+    assert result["violations"] == {}
+    assert result["effects"] > 0
+    assert result["webhooks"] > 0
+    assert (result["published"] > 0) == options["broker"]
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("server", SERVERS)
+def test_rabbitmq_and_celery_keep_their_guarantees(tmp_path, server):
+    options = {"broker": True, "celery": True, "partitions": 3}
+
+    result = run(tmp_path, server, "--transport=rabbitmq", **EVERYTHING, **options)
+
+    assert result["violations"] == {}
+    assert result["effects"] > 0
+
+
+def test_the_oracle_notices_deliberate_bugs(tmp_path):
+    mutations = ["settle_before_handler", "wrong_owner"]
+    options = {"broker": False, "combined": True, "webhooks": True, "mutations": mutations}
+
+    result = run(tmp_path, "postgresql", "--seconds=3 --most=0", **options)
+
+    assert {"effect_lost", "webhook_lost", "webhook_misdirected"} <= result["violations"].keys()
