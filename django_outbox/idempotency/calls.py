@@ -23,6 +23,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.encryption.locations import has_table, is_configured
 from django_outbox.error_details import error_summary
 from django_outbox.exceptions import (
     CallInProgress,
@@ -484,7 +485,10 @@ def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
     """Yield the external requests whose outcome is unknown, as one queryset for each database."""
     aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
     for alias in sorted(aliases):
-        if router.allow_migrate_model(alias, ExternalCall):
+        # While a tenant is active, django-tenants allows no migration of a table that tenants share.
+        if router.allow_migrate_model(alias, ExternalCall) or (
+            is_configured(alias) and has_table(ExternalCall, alias)
+        ):
             # The redundant condition on the state lets the planner use the index.
             states = (CallState.RESERVED, CallState.UNKNOWN)
             yield ExternalCall.objects.using(alias).unresolved().filter(state__in=states)

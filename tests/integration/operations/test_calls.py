@@ -65,6 +65,12 @@ def test_what_is_open_is_listed_with_the_key_to_ask_the_other_system_for(message
     assert once_outside(message, time_out) is None
 
 
+def test_a_call_is_found_where_the_routers_allow_no_migration(message, settings):
+    settings.DATABASE_ROUTERS = [type("Router", (), {"allow_migrate": lambda *a, **kw: False})()]
+    run("--id", str(message.id), "--no-effect")
+    assert ExternalCall.objects.get().state == CallState.FAILED
+
+
 def test_a_list_that_is_cut_says_how_many_calls_it_leaves_out(database):
     for _ in range(103):
         ExternalCall.objects.create(consumer="pay", message_id=uuid4(), state=CallState.UNKNOWN)
