@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from math import inf
 from time import monotonic
 from typing import Final
 from uuid import UUID, uuid4
@@ -68,6 +69,8 @@ class _Topic:
     """The offset after the last record of each partition."""
     letters: set[tuple[int, int]] = field(default_factory=set)
     """The (partition, offset) of each dead letter that has not been requeued or discarded."""
+    markers: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
+    """The (partition, offset) of each marker, mapped to those of the dead letter that it removes."""
 
 
 class KafkaDeadLetters:
@@ -306,11 +309,17 @@ def _commit_start(client: Consumer, queue: str, topic: _Topic) -> None:
     """Remember where the remaining dead letters begin, so that later reads can start there.
 
     The offset committed for a partition is that of its first remaining dead letter, or else its
-    end.
+    end. It is earlier if later reads still need a marker there for a record in another partition.
     """
-    starts = dict(topic.ends)
-    for number, offset in topic.letters:
-        starts[number] = min(starts[number], offset)
+    starts, needed = dict(topic.ends), topic.letters
+    while needed:
+        for number, offset in needed:
+            starts[number] = min(starts[number], offset)
+        needed = {
+            (number, offset)
+            for (number, offset), (its_number, its_offset) in topic.markers.items()
+            if offset < starts[number] and its_offset >= starts.get(its_number, inf)
+        }
     if places := [TopicPartition(queue, *each) for each in starts.items() if each[1] > 0]:
         client.commit(offsets=places, asynchronous=False)
 
@@ -334,16 +343,17 @@ def _letters_in(client: Consumer, queue: str, topic: _Topic) -> Iterator[Deliver
 
 def _scan(client: Consumer, queue: str, starts: dict[int, int], timeout: float) -> _Topic:
     """Read the topic to its end, and return its remaining dead letters and its end offsets."""
-    topic, done = _Topic(starts), set()
+    topic = _Topic(starts)
     ends = dict.fromkeys(starts, -1)
     for delivery in _records(client, queue, starts, ends, timeout, topic.ends):
         note = dict(delivery.record.headers).get(DONE)
+        place = delivery.partition.number, delivery.offset
         if note is None:
-            topic.letters.add((delivery.partition.number, delivery.offset))
+            topic.letters.add(place)
         else:
             number, _, offset = note.decode().partition("@")
-            done.add((int(number), int(offset)))
-    topic.letters -= done
+            topic.markers[place] = int(number), int(offset)
+    topic.letters.difference_update(topic.markers.values())
     return topic
 
 
@@ -370,12 +380,14 @@ def _records(
         number, offset, error = polled.partition() or 0, polled.offset() or 0, polled.error()
         if error is not None and error.name() != "_PARTITION_EOF":
             raise KafkaException(error)
-        is_at_end = error is not None or 0 <= unread.get(number, 0) <= offset
+        if number not in unread:
+            continue  # This arrived after the partition's end was found, so it is left for the next read.
+        is_at_end = error is not None or 0 <= unread[number] <= offset
         if error is None and not is_at_end:
             yield Delivery.of(partitions[number], polled)
-        if is_at_end or offset + 1 == unread.get(number):
+        if is_at_end or offset + 1 == unread[number]:
             found_ends[number] = offset
-            unread.pop(number, None)
+            del unread[number]
 
 
 def _letter(delivery: Delivery) -> DeadLetter:
