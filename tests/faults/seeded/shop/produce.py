@@ -81,7 +81,8 @@ def enqueue_task(dice):
 
     fate = pick(FATES, dice)
     run_after = timezone.now() + timedelta(seconds=1) if dice.random() < 0.2 else None
-    task = invoice.using(priority=dice.choice([0, 0, 10]), run_after=run_after)
+    priority = dice.choice([0, 0, 10]) if SHOP.on_database else 0  # A broker has no priorities.
+    task = invoice.using(priority=priority, run_after=run_after)
     Change.objects.create(message_id=task.enqueue(fate, MARKER).id, topic="task", fate=fate)
 
 
