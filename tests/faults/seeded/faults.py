@@ -42,7 +42,7 @@ _COMMANDS = {
     "prune": "outbox_prune",
     "requeue": "outbox_requeue --all --status dead --status pending",
     "dead_letters": "outbox_dead_letters --requeue --queue ledger",
-    "replay": "outbox_replay --topic order.# --since 4s",
+    "replay": "outbox_replay --topic order.# --since 15s",
 }
 
 
