@@ -66,7 +66,7 @@ def test_the_prefixes_that_are_read_are_shown_in_their_order():
 
 
 def test_the_names_that_are_shown_as_taken_are_taken():
-    section = WIRE.partition("Names that mean something already")[2].partition("\n## ")[0]
+    section = WIRE[WIRE.index("\n- CloudEvents") :].partition("\n## ")[0]
     taken = [name.replace("…", "queue") for name in re.findall(r"`([^`]+)`", section)]
     assert len(taken) == 15
     for name in taken:
