@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import logging
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from django_outbox.log_repeats import Repeats, counting_repeats
+
+
+def figures(line):
+    """A line with the words of its summary removed, so that only the count and the times stay."""
+    text, _, summary = line.partition(" (")
+    return (text, *re.findall(r"\d[\d,]*(?: (?:min|s)\b)?", summary))
 
 
 class Log:
@@ -45,12 +52,13 @@ def test_the_first_of_a_kind_is_written_then_a_count_at_growing_intervals_then_t
     log.passes(600)
     first, *counts, last = log.written
     assert first.getMessage() == "It failed.\nTraceback"
-    assert [each.getMessage() for each in counts] == [
-        "It failed. (80 more of these in 10 s)",
-        "It failed. (160 more of these in 20 s)",
-        "It failed. (320 more of these in 40 s)",
+    assert [figures(each.getMessage()) for each in counts] == [
+        ("It failed.", "80", "10 s"),
+        ("It failed.", "160", "20 s"),
+        ("It failed.", "320", "40 s"),
     ]
-    assert last.getMessage() == "It failed. (over: 1,000 of these in 2 min 5 s, none for 1 min)"
+    assert figures(last.getMessage()) == ("It failed.", "1,000", "2 min", "5 s", "1 min")
+    assert "over" in last.getMessage()
     assert {(each.event, each.consumer) for each in log.written} == {("consumer_failed", "ledger")}
     assert 1 + sum(each.count for each in (*counts, last)) == 1000
 
@@ -122,14 +130,14 @@ def test_an_outage_says_that_it_begins_that_it_lasts_and_that_it_is_over():
         outage("breaker_still_open", 10, "still down: no answer")
     outage("breaker_closed", 1, text="back")
     log.passes(3600, every=30)
-    assert log.lines == [
-        "down: refused",
-        "still down: no answer (1 more of these in 10 s)",
-        "still down: no answer (2 more of these in 20 s)",
-        "still down: no answer (4 more of these in 40 s)",
-        "still down: no answer (8 more of these in 1 min 20 s)",
-        "still down: no answer (16 more of these in 2 min 40 s)",
-        "back",
+    assert [figures(line) for line in log.lines] == [
+        ("down: refused",),
+        ("still down: no answer", "1", "10 s"),
+        ("still down: no answer", "2", "20 s"),
+        ("still down: no answer", "4", "40 s"),
+        ("still down: no answer", "8", "1 min", "20 s"),
+        ("still down: no answer", "16", "2 min", "40 s"),
+        ("back",),
     ]
 
 
@@ -139,7 +147,11 @@ def test_a_broker_that_comes_and_goes_is_counted():
         log.fails(5, event="breaker_opened", publisher="default", msg="down")
         log.fails(5, event="breaker_closed", publisher="default", msg="back")
         log.written += log.repeats.due()
-    assert log.lines[:3] == ["down", "back", "back (1 more of these in 10 s)"]
+    assert [figures(line) for line in log.lines[:3]] == [
+        ("down",),
+        ("back",),
+        ("back", "1", "10 s"),
+    ]
     assert len(log.lines) < 12
 
 

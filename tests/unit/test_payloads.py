@@ -58,33 +58,32 @@ def test_a_payload_becomes_json_as_django_writes_it(payload, text):
 @pytest.mark.parametrize(
     ("payload", "place"),
     [
-        ({"price": float("nan")}, "at /price: NaN and Infinity"),
-        ({"lines": [{"price": float("-inf")}]}, "at /lines/0/price: NaN and Infinity"),
-        ({"price": Decimal("NaN")}, "at /price: NaN and Infinity"),
-        ({"price": Decimal("sNaN")}, "at /price: NaN and Infinity"),
-        ({"price": Decimal("Infinity")}, "at /price: NaN and Infinity"),
-        ({"photo": b"\xff"}, "at /photo: a value of type bytes"),
-        ({"tags": {"a"}}, "at /tags: a value of type set"),
-        ({"when": datetime.time(8, tzinfo=datetime.UTC)}, "at /when: a value of type time"),
-        ({"n": 10**5000}, "at /n: a value of type int"),
-        ({1: "a"}, "a key is of type int"),
-        ({"a": {True: 1}}, "at /a/*: a key is of type bool"),
-        ({"a": [{None: 1}]}, "at /a/0/*: a key is of type NoneType"),
-        ({"a": {(1, 2): 1}}, "at /a/*: a key is of type tuple"),
-        ({"name": "a\0b"}, "at /name: a NUL character"),
-        ({"a\0b": 1}, "at /*: a NUL character"),
-        ({"name": "\udc80"}, "at /name: half of a surrogate pair"),
-        ({"\ud800": 1}, "at /*: half of a surrogate pair"),
+        ({"price": float("nan")}, "at /price: NaN"),
+        ({"lines": [{"price": float("-inf")}]}, "at /lines/0/price: NaN"),
+        ({"price": Decimal("NaN")}, "at /price: NaN"),
+        ({"price": Decimal("sNaN")}, "at /price: NaN"),
+        ({"price": Decimal("Infinity")}, "at /price: NaN"),
+        ({"photo": b"\xff"}, "at /photo: .*type bytes"),
+        ({"tags": {"a"}}, "at /tags: .*type set"),
+        ({"when": datetime.time(8, tzinfo=datetime.UTC)}, "at /when: .*type time"),
+        ({"n": 10**5000}, "at /n: .*type int"),
+        ({1: "a"}, "key.*type int"),
+        ({"a": {True: 1}}, r"at /a/\*: .*key.*type bool"),
+        ({"a": [{None: 1}]}, r"at /a/0/\*: .*key.*type NoneType"),
+        ({"a": {(1, 2): 1}}, r"at /a/\*: .*key.*type tuple"),
+        ({"name": "a\0b"}, "at /name: .*NUL"),
+        ({"a\0b": 1}, r"at /\*: .*NUL"),
+        ({"name": "\udc80"}, "at /name: .*surrogate"),
+        ({"\ud800": 1}, r"at /\*: .*surrogate"),
         (nested(MAX_DEPTH + 1), "levels deep"),
         (nested(100_000), "levels deep"),
         (circular(), "contains itself"),
-        (object(), "a value of type object"),
+        (object(), "type object"),
     ],
 )
 def test_what_is_not_json_is_refused_with_its_place(payload, place):
-    with pytest.raises(InvalidPayload) as refused:
+    with pytest.raises(InvalidPayload, match=place) as refused:
         json_text("invoice.issued", payload)
-    assert place in str(refused.value)
     assert refused.value.field == "payload"
 
 

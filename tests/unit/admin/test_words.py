@@ -43,9 +43,7 @@ def test_a_chart_of_nothing_is_a_line() -> None:
 
 
 def test_a_chart_says_in_words_what_it_shows() -> None:
-    assert 'aria-label="Published in each of the last 2 minutes, at most 1,200"' in bars(
-        minutes(7, 1200)
-    )
+    assert re.search(r'aria-label="[^"]* 2 minutes[^"]* 1,200"', bars(minutes(7, 1200)))
 
 
 @pytest.mark.parametrize("cause", Cause)

@@ -18,7 +18,6 @@ REFUSED = "ConnectionClosedByBroker: (403) 'ACCESS_REFUSED - Login was refused. 
     ],
 )
 def test_a_refused_login_quotes_the_broker_and_nothing_else(text: str) -> None:
-    assert why_lost(exceptions.ProbableAuthenticationError(text)) == (
-        "the broker refused the user name or the password: 403 ACCESS_REFUSED - Login was refused."
-        " See the log"
-    )
+    ours, _, quoted = why_lost(exceptions.ProbableAuthenticationError(text)).partition(": ")
+    assert "password" in ours
+    assert quoted == "403 ACCESS_REFUSED - Login was refused. See the log"

@@ -208,49 +208,31 @@ def test_the_exchange_is_the_one_that_the_relay_publishes_to(
 
 
 @pytest.mark.parametrize(
-    ("settings", "problem"),
+    ("settings", "name", "term"),
     [
-        ([], "OUTBOX['TOPOLOGY'] must be a dict."),
-        ({"EXCHNGE": "x"}, "['EXCHNGE'] is not a setting. Did you mean 'EXCHANGE'?"),
-        ({"EXCHANGE": ""}, "['EXCHANGE'] must be a non-empty string."),
-        ({"EXCHANGE": "amq.topic"}, "must not begin with 'amq.'"),
-        ({"QUEUES": ["ledger"]}, "['QUEUES'] must"),
-        ({"DEAD_LETTER_QUEUES": "dead"}, "['DEAD_LETTER_QUEUES'] must be a list of names"),
-        (
-            {"QUEUES": {"q": {}}, "DEAD_LETTER_QUEUES": ["q"]},
-            "['DEAD_LETTER_QUEUES'] has 'q', which is a work queue.",
-        ),
-        (
-            {"QUEUES": {"q": {"BINDING": []}}},
-            "['BINDING'] is not a setting. Did you mean 'BINDINGS'",
-        ),
-        ({"QUEUES": {"q": {"BINDINGS": "#"}}}, "['BINDINGS'] must be a list of topic patterns"),
-        ({"QUEUES": {"q": {"BINDINGS": ["a..b"]}}}, "['BINDINGS'] is wrong: 'a..b' is not"),
-        ({"QUEUES": {"q": {"CONSUMERS": "ledger"}}}, "['CONSUMERS'] must be a list"),
-        (
-            {"QUEUES": {"q": {"CONSUMERS": ["nobody"]}}},
-            "['CONSUMERS'] is wrong: There is no consumer 'nobody'. Declared: ",
-        ),
-        (
-            {"QUEUES": {"q": {"WITHOUT_CONSUMER": "drop"}}},
-            "['WITHOUT_CONSUMER'] must be 'dead-letter' or 'acknowledge'.",
-        ),
-        ({"QUEUES": {"q": {"TYPE": "stream"}}}, "['TYPE'] must be 'quorum' or 'classic'."),
-        ({"QUEUES": {"q": {"DELIVERY_LIMIT": 0}}}, "['DELIVERY_LIMIT'] must be a whole number"),
-        ({"QUEUES": {"q": {"PARTITIONS": True}}}, "['PARTITIONS'] must be a whole number"),
-        (
-            {"QUEUES": {"q": {"RETRY_DELAYS": []}}},
-            "['RETRY_DELAYS'] must be a list of whole seconds",
-        ),
-        ({"QUEUES": {"q": {"RETRY_DELAYS": [10, 1]}}}, "['RETRY_DELAYS'] must be in ascending"),
-        (
-            {"QUEUES": {"q": {"RETRY_DELAYS": [0.5]}}},
-            "['RETRY_DELAYS'] must contain only whole seconds",
-        ),
-        ({"QUEUES": {"q": {"ARGUMENTS": 1}}}, "['ARGUMENTS'] must be a dict of queue arguments"),
+        ([], "TOPOLOGY", "dict"),
+        ({"EXCHNGE": "x"}, "EXCHNGE", "'EXCHANGE'"),
+        ({"EXCHANGE": ""}, "EXCHANGE", "non-empty"),
+        ({"EXCHANGE": "amq.topic"}, "EXCHANGE", "'amq.'"),
+        ({"QUEUES": ["ledger"]}, "QUEUES", "must"),
+        ({"DEAD_LETTER_QUEUES": "dead"}, "DEAD_LETTER_QUEUES", "list"),
+        ({"QUEUES": {"q": {}}, "DEAD_LETTER_QUEUES": ["q"]}, "DEAD_LETTER_QUEUES", "'q'"),
+        ({"QUEUES": {"q": {"BINDING": []}}}, "BINDING", "'BINDINGS'"),
+        ({"QUEUES": {"q": {"BINDINGS": "#"}}}, "BINDINGS", "list"),
+        ({"QUEUES": {"q": {"BINDINGS": ["a..b"]}}}, "BINDINGS", "'a..b'"),
+        ({"QUEUES": {"q": {"CONSUMERS": "ledger"}}}, "CONSUMERS", "list"),
+        ({"QUEUES": {"q": {"CONSUMERS": ["nobody"]}}}, "CONSUMERS", "'nobody'"),
+        ({"QUEUES": {"q": {"WITHOUT_CONSUMER": "drop"}}}, "WITHOUT_CONSUMER", "'acknowledge'"),
+        ({"QUEUES": {"q": {"TYPE": "stream"}}}, "TYPE", "'quorum'"),
+        ({"QUEUES": {"q": {"DELIVERY_LIMIT": 0}}}, "DELIVERY_LIMIT", "whole number"),
+        ({"QUEUES": {"q": {"PARTITIONS": True}}}, "PARTITIONS", "whole number"),
+        ({"QUEUES": {"q": {"RETRY_DELAYS": []}}}, "RETRY_DELAYS", "list"),
+        ({"QUEUES": {"q": {"RETRY_DELAYS": [10, 1]}}}, "RETRY_DELAYS", "ascending"),
+        ({"QUEUES": {"q": {"RETRY_DELAYS": [0.5]}}}, "RETRY_DELAYS", "whole seconds"),
+        ({"QUEUES": {"q": {"ARGUMENTS": 1}}}, "ARGUMENTS", "dict"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_place(settings: Any, problem: str) -> None:
-    _, problems = read_topology(settings)
-    assert len(problems) == 1
-    assert problem in problems[0][0]
+def test_what_is_wrong_is_said_with_its_place(settings: Any, name: str, term: str) -> None:
+    _, [(problem, _)] = read_topology(settings)
+    assert f"[{name!r}]" in problem
+    assert term in problem

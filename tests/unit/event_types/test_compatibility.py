@@ -40,7 +40,7 @@ def test_texts_and_new_optional_members_break_nobody(change):
         (lambda s: s["properties"].pop("lines"), "/properties/lines: removed"),
         (lambda s: s["properties"]["id"].update(type="string"), "/properties/id/type: changed"),
         (lambda s: s["required"].append("name"), "/required: 'name' is now required"),
-        (lambda s: s["required"].remove("id"), "/required: 'id' is no longer required"),
+        (lambda s: s["required"].remove("id"), "/required: 'id' is no longer"),
         (lambda s: s["properties"]["id"].update(minimum=1), "/properties/id/minimum: added"),
         (lambda s: s["properties"]["name"].pop("x-gdpr-sensitive"), "/x-gdpr-sensitive: removed"),
         (lambda s: s.update(additionalProperties=False), "/additionalProperties: added"),

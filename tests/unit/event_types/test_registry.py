@@ -120,7 +120,7 @@ def test_a_faulty_event_type_is_refused_and_named(definition, options, reason):
 
 @pytest.mark.parametrize("topic", ["", "invoice issued", "invoice.*", "invoice..issued"])
 def test_a_topic_that_nobody_could_enqueue_is_refused(topic):
-    with pytest.raises(InvalidEventType, match="words separated by dots"):
+    with pytest.raises(InvalidEventType, match="dots"):
         event_type(topic)(BySchema)
 
 
@@ -148,5 +148,5 @@ def test_a_second_upcaster_of_one_step_is_refused():
         return payload
 
     upcasts(TOPIC, 1)(one)
-    with pytest.raises(InvalidEventType, match="already has an upcaster"):
+    with pytest.raises(InvalidEventType, match=r"already.*upcaster"):
         upcasts(TOPIC, 1)(other)

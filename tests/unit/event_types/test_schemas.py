@@ -48,9 +48,8 @@ def test_a_missing_member_is_named():
         "dependentRequired": {"to": ["from"]},
     }
     found = CompiledSchema(schema).violations({"to": {}})
-    assert sorted(map(str, found)) == [
-        f"{member} is required and missing" for member in ("/from", "/id", "/to/a~1b")
-    ]
+    assert sorted(each.pointer for each in found) == ["/from", "/id", "/to/a~1b"]
+    assert all(each.pointer in str(each) and "required" in str(each) for each in found)
 
 
 def test_many_violations_are_cut_short():

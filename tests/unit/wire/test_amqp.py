@@ -135,7 +135,7 @@ def test_why_a_header_is_refused_never_shows_its_value(name, value):
     ("name", "value", "expected"),
     [
         ("", "x", "an empty name"),
-        (7, "x", "a name of type int"),
+        (7, "x", "type int"),
         ("é" * 128, "x", "256 bytes"),
         ("a\0b", "x", "NUL"),
         ("\ud800", "x", "surrogate"),

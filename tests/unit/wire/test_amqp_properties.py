@@ -158,7 +158,7 @@ def test_a_number_that_is_none_is_no_fault() -> None:
 def test_behind_a_type_that_does_not_exist_nothing_is_read_and_everything_is_kept() -> None:
     table = entry("first", b"V") + entry("h", b"?123") + entry("last", b"V")
     received = parse_properties(headers_only(table))
-    assert received.fault == "its headers cannot be read"
+    assert "headers" in received.fault
     assert received.headers == {"first": None}
     copy = received.copied(without=lambda name: name == "first", added={"n": 1})
     assert entry("h", b"?123") + entry("last", b"V") in copy

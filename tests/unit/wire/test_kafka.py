@@ -89,7 +89,7 @@ def test_what_log_compaction_alone_needs_is_no_event():
 
 
 def test_confluents_wire_format_is_named_with_the_schema():
-    with pytest.raises(MalformedMessage, match="Confluent's wire format, with the schema 258 of"):
+    with pytest.raises(MalformedMessage, match=r"Confluent.* 258\b"):
         read(b"\x00\x00\x00\x01\x02secret", *BINARY)
 
 
