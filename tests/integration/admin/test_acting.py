@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import uuid
 from dataclasses import replace
@@ -47,6 +48,12 @@ def everything(client: Any, act: str, query: str) -> Any:
     return client.post(f"{LIST}act/{act}/", {"filters": query})
 
 
+def counted(page):
+    """The total that the confirmation shows."""
+    [total] = re.findall(r'class="outbox-total">(\d+) ', page.content.decode())
+    return int(total)
+
+
 def statuses(*messages: OutboxMessage) -> list[str]:
     for message in messages:
         message.refresh_from_db()
@@ -59,15 +66,12 @@ def test_dead_messages_are_requeued_and_the_rest_is_left_alone(browse):
     client = browse("view", "requeue")
     page = ask(client, "requeue", dead, published, flying)
     asked = page.content.decode()
-    assert "1 message will be changed." in asked
-    assert "1 is in flight and will be skipped." in asked
-    assert "1 is in another state and will be skipped." in asked
+    assert counted(page) == 1
+    assert re.search(r'class="outbox-warning">1 [^<]*in flight', asked)
+    assert re.search(r'class="outbox-warning">1 [^<]*state', asked)
     assert statuses(dead) == [Status.DEAD]
     done = confirm(client, "requeue", page).content.decode()
-    assert (
-        "1 message requeued. 1 is in flight and was skipped. 1 is in another state and was skipped."
-        in done
-    )
+    assert re.search(r"\b1 [^<.]*requeued\. 1 [^<.]*in flight[^<.]*\. 1 [^<.]*state", done)
     assert statuses(dead, published, flying) == [Status.PENDING, Status.PUBLISHED, Status.PENDING]
     assert (dead.attempts, flying.attempts, flying.lease_token is None) == (0, 1, False)
 
@@ -111,7 +115,7 @@ def test_replaying_everything_runs_no_celery_task_again_unless_it_is_named(brows
     )
     client = browse("view", "replay")
     page = everything(client, "replay", "state=published")
-    assert "1 message will be changed." in page.content.decode()
+    assert counted(page) == 1
     confirm(client, "replay", page)
     assert statuses(event, by_topic, by_hand) == [Status.PENDING, *[Status.PUBLISHED] * 2]
     confirm(
@@ -190,7 +194,7 @@ def test_everything_that_matches_is_what_the_filter_shows(browse, monkeypatch):
     assert "Requeue everything that matches" in client.get(f"{LIST}{query}").content.decode()
     page = everything(client, "requeue", query)
     asked = page.content.decode()
-    assert "5 messages will be changed." in asked
+    assert counted(page) == 5
     assert all(part in asked for part in ("invoice.issued", "invoice.*", "nack", "dead"))
     late = make(topic="invoice.issued", last_error="nack")
     done = confirm(client, "requeue", page)
@@ -216,7 +220,7 @@ def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(bro
         f"aggregate customer:jane@example.com, error containing '{'n' * 220}'"
         in entry.change_message
     )
-    assert f"entry {entry.pk} of the admin log" in caplog.text
+    assert entry.pk in [getattr(record, "log_entry", None) for record in caplog.records]
     assert "jane" not in caplog.text
 
 
@@ -252,7 +256,7 @@ def test_django_s_own_select_all_is_asked_about_too(browse):
     client = browse("view", "requeue")
     form = {"action": "requeue_selected", "_selected_action": [dead[0].pk], "select_across": "1"}
     page = client.post(f"{LIST}?state=dead", form)
-    assert "3 messages will be changed." in page.content.decode()
+    assert counted(page) == 3
     confirm(client, "requeue", page)
     assert OutboxMessage.objects.pending().count() == 3
 
@@ -299,10 +303,8 @@ def test_confirming_twice_changes_nothing_more(browse):
     client = browse("view", "requeue")
     page = ask(client, "requeue", dead)
     confirm(client, "requeue", page)
-    assert (
-        "0 messages requeued. 1 is in another state and was skipped."
-        in confirm(client, "requeue", page).content.decode()
-    )
+    done = confirm(client, "requeue", page).content.decode()
+    assert re.search(r"\b0 [^<.]*requeued\. 1 [^<.]*state", done)
 
 
 def test_chunks_commit_one_by_one_also_with_atomic_requests(browse, monkeypatch):

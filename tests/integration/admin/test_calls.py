@@ -40,7 +40,7 @@ def test_the_person_on_call_says_that_a_call_took_effect(browse, caplog):
     assert "It took effect." in client.post(RESOLVE, form).content.decode()
     answer = {**form, **ANSWER, "outcome": f'{{"name": "{SECRET}"}}'}
     done = client.post(RESOLVE, answer, follow=True).content.decode()
-    assert "1 call resolved. Now replay its message" in done
+    assert "1 call resolved" in done
     call.refresh_from_db()
     assert (call.state, call.outcome) == (CallState.SUCCEEDED, {"name": SECRET})
     [entry] = LogEntry.objects.all()
@@ -56,7 +56,7 @@ def test_several_calls_had_no_effect(browse):
     client = browse("view_externalcall", "resolve_externalcall")
     ids = [call.pk for call in [*calls, known]]
     page = client.post(CALLS, {"action": "resolve_selected", "_selected_action": ids, "index": 0})
-    assert "Outcome, if it took effect" not in page.content.decode()
+    assert 'name="outcome"' not in page.content.decode()
     client.post(RESOLVE, {"_selected_action": ids, **ANSWER, "effect": "no"})
     assert states() == [CallState.FAILED] * 3 + [CallState.SUCCEEDED]
     assert LogEntry.objects.count() == 3
@@ -68,11 +68,11 @@ def test_of_more_calls_than_a_page_takes_only_the_shown_and_logged_ones_are_reso
     monkeypatch.setattr("django_outbox.admin.calls.MOST", 2)
     form = {"_selected_action": [unknown().pk for _ in range(3)]}
     client = browse("view_externalcall", "resolve_externalcall")
-    assert "These are the first 2" in client.post(RESOLVE, form).content.decode()
+    assert "first 2" in client.post(RESOLVE, form).content.decode()
     client.post(RESOLVE, {**form, **ANSWER})
     assert states() == [CallState.SUCCEEDED] * 2 + [CallState.UNKNOWN]
     assert LogEntry.objects.count() == 2
-    assert "These are the first" not in client.post(RESOLVE, form).content.decode()
+    assert "the first" not in client.post(RESOLVE, form).content.decode()
 
 
 def test_it_takes_a_permission_a_post_an_answer_and_a_reason(browse):

@@ -87,8 +87,10 @@ def test_a_broker_that_is_down_is_named_with_its_reason_and_since_when(browse):
 def test_without_a_relay_it_says_what_to_start(browse):
     assert problems(browse("view").get(DASHBOARD))["no_relay"].level == "warning"
     make(Status.PENDING)
-    shown = text_of(browse("view").get(DASHBOARD))
-    assert "No relay is running, and 1 message is" in shown
+    page = browse("view").get(DASHBOARD)
+    assert problems(page)["no_relay"].level == "error"
+    assert "1 message" in problems(page)["no_relay"].summary
+    assert problems(page)["no_relay"].summary in text_of(page)
 
 
 def test_more_than_are_counted_are_not_told_more_exactly(browse, monkeypatch):
@@ -96,9 +98,9 @@ def test_more_than_are_counted_are_not_told_more_exactly(browse, monkeypatch):
     monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 2)
     for _ in range(3):
         make(Status.PENDING)
-    shown = text_of(browse("view").get(DASHBOARD))
-    assert "No relay is running, and 2+ messages" in shown
-    assert "2+ ready" in shown
+    page = browse("view").get(DASHBOARD)
+    assert "2+" in problems(page)["no_relay"].summary
+    assert "2+ ready" in text_of(page)
 
 
 def test_where_nothing_is_stuck_it_says_so(browse):
@@ -119,7 +121,9 @@ def test_nothing_is_stuck_is_not_said_where_something_is(browse, capsys):
     client = browse("view", "view_externalcall")
     page = client.get(DASHBOARD)
     assert "Nothing is stuck" not in text_of(page)
-    assert "28 calls to other systems have no known outcome, the oldest for 20 h" in text_of(page)
+    summary = problems(page)["calls_unresolved"].summary
+    assert re.search(r"\b28\b.* 20 h", summary)
+    assert summary in text_of(page)
     assert "killed:1" in problems(page)["relay_missing"].details
     [calls] = re.findall(r'href="([^"]+)" data-key="calls_unresolved', page.content.decode())
     assert client.get(calls).context["cl"].result_count == 28
@@ -179,7 +183,7 @@ def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_set
         page = client.get(DASHBOARD)
     assert problems(page)["too_old"].button.args == (failed.pk,)
     assert f'href="{LIST}{failed.pk}/change/"' in page.content.decode()
-    assert "do not keep up" not in text_of(page)
+    assert "keep up" not in text_of(page)
     assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 13
 
 

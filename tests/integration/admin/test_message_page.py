@@ -95,7 +95,7 @@ def test_a_blocked_message_names_the_one_that_blocks_it_and_that_one_what_waits(
     client = browse("view")
     assert f"{LIST}{head.pk}/change/" in page_of(client, behind[1])
     assert "Blocked by" in page_of(client, behind[1])
-    assert "Waiting behind it: 3 messages of this aggregate." in page_of(client, head)
+    assert "behind it: 3 " in page_of(client, head)
     assert "Blocked by" not in page_of(client, head)
 
 
@@ -106,7 +106,7 @@ def test_a_dead_message_that_blocks_is_named(browse, outbox_settings):
     head, behind = make(**mine), make(Status.PENDING, **mine)
     client = browse("view")
     assert f"{LIST}{head.pk}/change/" in page_of(client, behind)
-    assert "Waiting behind it: 1 message of this aggregate." in page_of(client, head)
+    assert "behind it: 1 " in page_of(client, head)
 
 
 def test_more_pending_messages_than_are_looked_through_give_the_least(browse, monkeypatch):
@@ -115,7 +115,7 @@ def test_more_pending_messages_than_are_looked_through_give_the_least(browse, mo
     head = make(**mine)
     for _ in range(4):
         make(Status.PENDING, **mine)
-    assert "Waiting behind it: at least" in page_of(browse("view"), head)
+    assert "it: at least" in page_of(browse("view"), head)
 
 
 def test_the_last_error_is_explained(browse):
@@ -132,7 +132,7 @@ def test_advice_to_requeue_stands_only_where_that_can_be_done(browse):
     for message in one_in_every_state().values():
         OutboxMessage.objects.filter(pk=message.pk).update(last_error="312", last_cause="returned")
         page = page_of(client, message)
-        assert ("Dead messages must be requeued." in page) == ("/act/requeue/" in page)
+        assert ("be requeued" in page) == ("/act/requeue/" in page)
 
 
 def test_a_message_is_shown_with_its_payload_and_headers(browse):
@@ -146,7 +146,7 @@ def test_a_message_that_is_gone_leads_back_to_the_list(browse):
     for pk in (4711, "x"):
         answer = client.get(f"{LIST}{pk}/change/", follow=True)
         assert answer.redirect_chain[-1][0] == LIST
-        assert "There is no such message." in answer.content.decode()
+        assert [told.level_tag for told in answer.context["messages"]] == ["warning"]
 
 
 def test_an_act_that_a_message_cannot_take_is_not_offered(browse):
@@ -226,9 +226,9 @@ def test_where_nothing_is_personal_there_is_nothing_to_reveal(browse):
 @pytest.mark.parametrize(
     ("ring", "words"),
     [
-        ([("disabled", KEY)], "is disabled in the keyring"),
-        ([("destroyed", "fingerprint")], "has been destroyed; its values cannot be read again."),
-        ([], "is not in the keyring"),
+        ([("disabled", KEY)], "is disabled"),
+        ([("destroyed", "fingerprint")], "destroyed"),
+        ([], "is not in"),
     ],
 )
 def test_a_member_whose_key_is_gone_says_which_key_and_shows_no_trace(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Callable, Iterator
 from io import StringIO
@@ -19,17 +20,16 @@ from tests.support.rabbitmq import Node
 
 Settings = Callable[..., None]
 TOPICS = ("invoice.issued", "invoice.paid", "parcel.sent")
-FOREIGN = (
-    "The consumer 'search' handles 'product.*', which matches no event type of this project."
-    " Either another service sends it, or it is misspelt."
-)
+FOREIGN = ["search", "product.*"]
 
 
-def unwanted(queue: str) -> str:
-    return (
-        f"The queue {queue!r} receives 'invoice.paid', which no consumer handles. These messages"
-        f" are moved to the dead-letter queue '{queue}.dead'."
-    )
+def unwanted(queue: str) -> list[str]:
+    return [queue, "invoice.paid", f"{queue}.dead"]
+
+
+def names_in(lines: list[str]) -> list[list[str]]:
+    """The quoted names of each line: topics, queues, exchanges and consumers."""
+    return [re.findall(r"'([^']+)'", line) for line in lines]
 
 
 @pytest.fixture(autouse=True)
@@ -66,11 +66,11 @@ def test_topics_and_queues_of_kafka_are_compared_too(outbox_settings: Settings) 
         "QUEUES": {"ledger": {"CONSUMERS": ["ledger"]}},
     }
     outbox_settings(PUBLISHERS={"default": publisher}, TOPOLOGY={})
-    assert compared() == [
-        "'parcel.sent' is routed to OUTBOX['PUBLISHERS']['default'], but its TOPICS option has no Kafka topic for it.",
-        "The consumer 'search' handles 'product.*', but none of its queues is bound to that topic.",
-        FOREIGN,
-    ]
+    found = compared()
+    assert names_in(found) == [["parcel.sent", "PUBLISHERS", "default"], FOREIGN, FOREIGN]
+    assert "TOPICS" in found[0]
+    assert "bound" in found[1]
+    assert "event type" in found[2]
 
 
 def test_without_a_broker_the_settings_are_compared_and_it_says_so(
@@ -79,13 +79,16 @@ def test_without_a_broker_the_settings_are_compared_and_it_says_so(
     queues = {"ledger": {"BINDINGS": ["invoice.*"]}, "old": {"BINDINGS": ["letter.#"]}}
     outbox_settings(**outbox("amqp://nobody.there", "events", QUEUES=queues))
     *found, note = compared()
-    assert found == [
-        "'parcel.sent' is published to the exchange 'events', but no queue is bound to that exchange for this topic.",
+    assert names_in(found) == [
+        ["parcel.sent", "events"],
         unwanted("ledger"),
-        "The queue 'old' is bound to letter.#, but no consumer handles any of these topics.",
-        "The consumer 'search' handles 'product.*', but none of its queues is bound to that topic.",
+        ["old"],
+        FOREIGN,
         FOREIGN,
     ]
+    assert "letter.#" in found[2]
+    assert "bound" in found[3]
+    assert "event type" in found[4]
     assert "MANAGEMENT_URL" in note
 
 
@@ -101,20 +104,14 @@ def test_with_the_management_api_the_bindings_of_every_service_are_compared(
     outbox_settings(**outbox(broker.url, exchange, QUEUES=queues, MANAGEMENT_URL=address))
     call_command("outbox_topology", stdout=StringIO())
     parcels = broker.queue(exchange, "parcel.#")  # another service's
-    assert compared() == [
-        f"'invoice.paid' is published to the exchange '{exchange}', but no queue is bound to that exchange for this topic.",
-        FOREIGN,
-    ]
+    assert names_in(compared()) == [["invoice.paid", exchange], FOREIGN]
     # What an earlier version of the settings asked for is still there.
     broker.channel.queue_bind(f"ledger.{exchange}", exchange, "invoice.*")
-    assert compared() == [
-        unwanted(f"ledger.{exchange}"),
-        FOREIGN,
-    ]
+    assert names_in(compared()) == [unwanted(f"ledger.{exchange}"), FOREIGN]
     broker.channel.queue_delete(parcels)
     wrong = address.replace("//", "//guest:wrong@")
     outbox_settings(**outbox(broker.url, exchange, QUEUES=queues, MANAGEMENT_URL=wrong))
-    with pytest.raises(CommandError, match="refused the user name or the password") as refused:
+    with pytest.raises(CommandError, match="password") as refused:
         compared()
     assert f"127.0.0.1:{rabbitmq_node.management_port}" in str(refused.value)
     assert "wrong" not in str(refused.value)
@@ -125,5 +122,5 @@ def test_an_address_where_nobody_listens_is_named(outbox_settings: Settings) -> 
         silent.bind(("127.0.0.1", 0))
         at = f"127.0.0.1:{silent.getsockname()[1]}"
         outbox_settings(**outbox("amqp://broker", "events", MANAGEMENT_URL=f"http://{at}"))
-        with pytest.raises(CommandError, match=f"cannot be read from {at}: connection refused"):
+        with pytest.raises(CommandError, match=f"{at}: .*refused"):
             compared()

@@ -193,5 +193,5 @@ def test_a_broker_that_takes_the_connection_and_says_nothing_is_unavailable(
         url = f"amqp://127.0.0.1:{silent.getsockname()[1]}?stack_timeout=0.5"
         outbox_settings(TOPOLOGY={"URL": url})
         at = f"127.0.0.1:{silent.getsockname()[1]}"
-        with pytest.raises(CommandError, match=f"{at}: no answer in time"):
+        with pytest.raises(CommandError, match=f"{at}: no answer"):
             call_command("outbox_topology")

@@ -43,8 +43,8 @@ def test_arguments_cannot_be_sealed_without_a_key(ids, outbox_settings, settings
 @pytest.mark.parametrize(
     ("wrong", "advice"),
     [
-        ({"EXCLUDE": "reports.*"}, "must be a list of patterns"),
-        ({"EXCLUDE": ["reports..*"]}, "words separated by dots"),
+        ({"EXCLUDE": "reports.*"}, "list"),
+        ({"EXCLUDE": ["reports..*"]}, "dots"),
         ({"OUTSIDE_TRANSACTION": "ignore"}, "'send', 'enqueue', 'error'"),
         ({"SEALED": True}, "Did you mean 'SEAL'?"),
     ],

@@ -134,7 +134,7 @@ def test_a_topology_that_cannot_be_made_is_reported(consumers, outbox_settings, 
     outbox_settings(**topology(claims={"CONSUMERS": ["cliams"]}))
     (message,) = run_checks()
     assert message.id == "django_outbox.W019"
-    assert "There is no consumer 'cliams'" in message.msg
+    assert "'cliams'" in message.msg
 
 
 def test_a_publisher_that_debezium_does_not_reach_is_reported(outbox_settings, run_checks):

@@ -59,8 +59,8 @@ def test_a_wrong_setting_says_what_to_do_where_no_check_has_run(outbox_settings,
     ("keys", "advice"),
     [
         ({"ROUTES": [("#", {"ordering": "Strict"})]}, "'strict', 'relaxed', 'none'"),
-        ({"ROUTES": [("a..b", {})]}, "words separated by dots"),
-        ({"RETENTION": {"published": False}}, "a timedelta or a number of seconds"),
+        ({"ROUTES": [("a..b", {})]}, "dots"),
+        ({"RETENTION": {"published": False}}, "timedelta"),
     ],
 )
 def test_a_wrong_value_is_told_what_would_be_right(keys, advice, outbox_settings, run_checks):

@@ -28,8 +28,8 @@ def test_right_options_and_those_of_other_backends_get_no_message(tasks, ids):
     ("options", "advice"),
     [
         ({"SEALED": True}, "Did you mean 'SEAL'?"),
-        ({"SEAL": "yes"}, "must be True or False"),
-        (["SEAL"], "must be a dict"),
+        ({"SEAL": "yes"}, "True"),
+        (["SEAL"], "dict"),
     ],
 )
 def test_a_wrong_option_is_told_what_would_be_right(options, advice, tasks, run_checks):

@@ -14,6 +14,7 @@ from django.db import OperationalError, transaction
 from django_outbox import Message, current_context, enqueue
 from django_outbox.celery.format import to_celery
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
+from django_outbox.consumers.delivery import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage, RejectMessage
 from django_outbox.models import ProcessedMessage
@@ -219,7 +220,7 @@ def test_an_attempt_that_ended_the_whole_worker_is_not_made_again_when_an_ack_is
             book(event)
         book.pop_request()
     assert made == [1, 2]
-    assert ended.match("its worker's process ended, attempt 2 of 2")
+    assert ended.match(f"{PROCESS_ENDED.reason}, attempt 2 of 2")
 
 
 def test_a_task_follows_its_retry_schedule(database, app):

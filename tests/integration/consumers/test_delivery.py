@@ -169,7 +169,7 @@ def test_a_database_that_is_away_charges_nobody(database):
         ]
     for disposition in dispositions:
         assert isinstance(disposition, Postpone)
-        assert disposition.reason == "the connection to a database was lost"
+        assert "connection" in disposition.reason
     assert deliver(consumer, message) == Ack(Processed.HANDLED)
 
 

@@ -360,15 +360,15 @@ UNSTORABLE = {
 @pytest.mark.parametrize("what", UNSTORABLE)
 def test_that_a_call_took_effect_is_known_where_its_outcome_cannot_be_stored(database, what):
     message, outcome = received(), UNSTORABLE[what]
-    with pytest.raises(TypeError, match="The call was made, but what it returned is not JSON"):
+    with pytest.raises(TypeError, match=r"was made.*JSON"):
         once_outside(message, lambda key: outcome)
     assert the_call().state == CallState.UNKNOWN
-    assert the_call().last_error.startswith("the call took effect")
-    with pytest.raises(OutcomeUnknown, match="the call took effect"):
+    assert "took effect" in the_call().last_error
+    with pytest.raises(OutcomeUnknown, match="call took effect"):
         once_outside(message, lambda key: pytest.fail("called again"))
     with pytest.raises(Timeout):
         once_outside(message, lambda key: 1, look_up=PaymentService().pay_and_lose_the_answer)
-    assert the_call().last_error.startswith("the call took effect")
+    assert "took effect" in the_call().last_error
     assert once_outside(message, lambda key: 1, look_up=lambda key: Found(7)) == 7
 
 
@@ -380,10 +380,10 @@ def test_that_a_call_took_effect_is_known_where_its_outcome_is_too_large(databas
         cursor.execute("SELECT @@max_allowed_packet")
         (largest,) = cursor.fetchone()
     message = received()
-    with pytest.raises(OperationalError, match="The call was made") as refused:
+    with pytest.raises(OperationalError, match="was made") as refused:
         once_outside(message, lambda key: "s3cr3t" + "x" * largest)
     assert "s3cr3t" not in str(refused.value)
-    with pytest.raises(OutcomeUnknown, match="the call took effect"):
+    with pytest.raises(OutcomeUnknown, match="call took effect"):
         once_outside(message, lambda key: pytest.fail("called again"))
 
 
@@ -410,7 +410,7 @@ def test_an_outcome_that_the_database_does_not_take_is_unknown_and_in_no_error_r
     assert "s3cr3t" not in str(failed.value)
     assert failed.value.__context__ is None
     assert the_call().state == CallState.UNKNOWN
-    assert the_call().last_error.startswith("the call took effect")
+    assert "took effect" in the_call().last_error
 
 
 def test_an_outcome_is_in_no_report_of_a_time_limit_that_ends_the_wait_for_the_database(

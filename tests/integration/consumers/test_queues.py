@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -85,9 +86,8 @@ def test_a_topic_that_no_consumer_wants_is_acknowledged_and_counted_where_the_qu
     else:
         assert passed is None
         dead = plant.dead_letters(at_least=3)
-        assert {reason_of(properties) for properties, _ in dead} == {
-            "topic 'invoice.archived' is handled by no consumer of this queue, attempt 1 of 1"
-        }
+        [reason] = {reason_of(properties) for properties, _ in dead}
+        assert re.search(r"'invoice\.archived'.*no consumer.* 1 of 1$", reason)
     plant.remove()
 
 

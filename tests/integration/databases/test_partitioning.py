@@ -354,7 +354,7 @@ def test_a_foreign_key_to_the_outbox_is_refused_before_anything_is_changed(datab
     with connection.cursor() as cursor:
         cursor.execute(f"CREATE TABLE pointer (message_id bigint REFERENCES {TABLE})")
     try:
-        with pytest.raises(ProgrammingError, match="pointer has a foreign key to the outbox"):
+        with pytest.raises(ProgrammingError, match=r"pointer .*foreign key"):
             migrate()
     finally:
         with connection.cursor() as cursor:

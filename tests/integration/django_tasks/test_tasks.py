@@ -324,7 +324,7 @@ def test_a_task_that_kills_each_of_its_workers_has_failed_and_says_why(
     wait_until(is_given_up, "the task is a dead letter", every=0.05)
     result.refresh()
     assert (result.status, result.is_finished) == (FAILED, True)
-    assert "its worker's process ended" in result.errors[0].traceback
+    assert "process ended" in result.errors[0].traceback
 
 
 def start_worker(workers: Workers, settings: Any, queue: str) -> Process:

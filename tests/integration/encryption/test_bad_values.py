@@ -169,7 +169,7 @@ def test_a_sentinel_fits_no_other_field(rings: Any):
     damage(row, "cut off")
     rings(ON_ERROR="sentinel")
     read = Customer.objects.get(pk=row.pk)
-    with pytest.raises(DecryptionFailed, match="cannot be written here"):
+    with pytest.raises(DecryptionFailed, match=r"tax_id.*written"):
         Customer.objects.update(notes=read.tax_id)
 
 
@@ -315,8 +315,11 @@ def test_the_mask_as_text_is_refused_and_the_value_opens_once_its_key_is_back(ri
         lambda: Customer.objects.update(notes=MASK),
         lambda: Customer.objects.update(notes=models.Value(MASK)),
     ):
-        with pytest.raises(ValidationError, match="mask of a value that could not be read"):
+        with pytest.raises(ValidationError) as refused:
             write()
+        error = refused.value
+        errors = error.error_dict["notes"] if hasattr(error, "error_dict") else error.error_list
+        assert {each.code for each in errors} == {"masked"}
     for shown in ({}, {"notes": Customer.objects.get().notes}):
         new = modelform_factory(Customer, fields=["notes"])({"notes": MASK}, initial=shown)
         assert "mask" in str(new.errors["notes"])

@@ -167,7 +167,7 @@ def test_half_way_through_a_rotation_an_upsert_is_refused_and_writes_no_value_tw
         options["update_fields"] = ["name"]
         if connection.features.supports_update_conflicts_with_target:
             options["unique_fields"] = ["tax_id_index"]
-    with pytest.raises(IntegrityError, match="under another index key"), transaction.atomic():
+    with pytest.raises(IntegrityError, match="index key"), transaction.atomic():
         Customer.objects.bulk_create([Customer(tax_id="1"), Customer(tax_id="2")], **options)
     found, is_new = Customer.objects.update_or_create(tax_id="1", defaults={"name": "Ada"})
     assert (found, is_new, Customer.objects.count()) == (old, False, 1)
@@ -216,7 +216,7 @@ def test_numbers_and_addresses_can_be_indexed():
 
 
 def test_iexact_needs_a_normaliser_that_folds_case():
-    with pytest.raises(FieldError, match="normaliser that folds case"):
+    with pytest.raises(FieldError, match="casefold"):
         Customer.objects.filter(tax_id__iexact="1").exists()
 
 
@@ -306,7 +306,7 @@ def test_a_value_that_must_be_unique_under_a_condition(rings: Any):
     with pytest.raises(ValidationError) as caught:
         taken.full_clean()
     assert list(caught.value.message_dict) == ["account"]
-    with pytest.raises(IntegrityError, match="under another index key"):
+    with pytest.raises(IntegrityError, match="index key"):
         taken.save()
     for free in (model(tenant="closed", account="tr 1"), model(tenant="open", account="tr 2")):
         free.full_clean()

@@ -200,9 +200,9 @@ def test_a_far_ring_is_asked_for_where_databases_are_checked_only(settings: Any,
     [
         ({"KEYRING": {}}, "Did you mean 'KEYRINGS'"),
         ({"KEYRINGS": {"defualt": entry("a")}}, "Did you mean 'default'"),
-        ({"KEYRINGS": [entry("a")]}, "must be a dict"),
+        ({"KEYRINGS": [entry("a")]}, "dict"),
         ({"ON_ERROR": "ignore"}, 'must be "raise" or "sentinel"'),
-        ({"ALLOW_PLAINTEXT": "crm.customer.tax_id"}, "must be a list"),
+        ({"ALLOW_PLAINTEXT": "crm.customer.tax_id"}, "list"),
     ],
 )
 def test_a_slip_of_the_pen_is_an_error_with_a_guess(

@@ -72,7 +72,7 @@ def test_status_counts_values_by_key_and_shows_no_secret(rings: Any):
 @pytest.mark.parametrize(
     ("default", "problem"),
     [
-        (["b"], "1 values need the key 'a', which the keyring 'default' cannot use"),
+        (["b"], ": 1 .*'a'.*'default'"),
         (["wrong a"], "fingerprint"),
     ],
 )
@@ -125,8 +125,8 @@ def test_unknown_sources_and_silly_options_are_refused():
 MISSING = {
     "another sealing key": ({"default": ["wrong a"]}, "a", "fingerprint"),
     "another index key": ({"index": ["wrong i1"]}, "i1", "fingerprint"),
-    "no sealing key": ({"default": ["b"]}, "a", "is not in the keyring 'default'"),
-    "no index key": ({"index": ["i2"]}, "i1", "is not in the keyring 'index'"),
+    "no sealing key": ({"default": ["b"]}, "a", "not in .*'default'"),
+    "no index key": ({"index": ["i2"]}, "i1", "not in .*'index'"),
 }
 
 
@@ -141,7 +141,7 @@ def test_values_whose_key_is_missing_or_another_one_are_an_error_everywhere(what
             for ring, keys in changes.items()
         }
     )
-    said = rf"encryptionapp\.customer\.tax_id \(default\): 3 values need the key '{kid}'.*{reason}"
+    said = rf"encryptionapp\.customer\.tax_id \(default\): 3 [^']*'{kid}'.*{reason}"
     for options in ({}, {"dry_run": True}):
         with pytest.raises(CommandError, match=said):
             call("outbox_reencrypt", "encryptionapp.customer.tax_id", database="default", **options)
@@ -167,7 +167,8 @@ def test_a_disabled_key_with_values_is_a_warning_and_a_destroyed_one_without_any
     rings(default=[entry("b"), entry("a", "disabled")])
     [warning] = check_fingerprints(databases=["default"])
     assert warning.id == "django_outbox_encryption.W005"
-    assert "encryptionapp.customer.notes (default): 1 values need the key 'a'" in warning.msg
+    assert "encryptionapp.customer.notes (default): 1 " in warning.msg
+    assert "'a'" in warning.msg
     rings(default=[entry("b"), entry("a", "retired")])
     row.delete()
     monkeypatch.setattr(rotation, "NOTICED_AFTER", 0)

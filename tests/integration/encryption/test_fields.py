@@ -313,8 +313,9 @@ def test_length_and_validators_look_at_the_clear_text():
 
 def test_what_validation_says_holds_no_value():
     choice = EncryptedCharField(max_length=9, choices=[("a", "A")])
-    with pytest.raises(ValidationError, match="not a valid choice") as caught:
+    with pytest.raises(ValidationError) as caught:
         choice.clean("secret", None)
+    assert caught.value.code == "invalid_choice"
     assert "secret" not in str(caught.value)
     with pytest.raises(ValidationError, match="base64") as caught:
         Everything(binary="sécret").full_clean()
@@ -351,7 +352,7 @@ def test_stored_values_are_carried_through_unopened(rings: Any):
     read.save()
     assert stored(row, "tax_id") == before
     read.notes = read.tax_id
-    with pytest.raises(DecryptionFailed, match="cannot be written here"):
+    with pytest.raises(DecryptionFailed, match=r"tax_id.*written"):
         read.save()
 
 

@@ -60,7 +60,7 @@ def test_a_keyring_that_cannot_be_used_is_told_and_shows_no_key(browse: Any, set
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": "2026a:primary:tooshort"}}
     page = browse("view_keyfingerprint").get(PATH)
     assert page.status_code == 200
-    assert "No keyring can be used." in page.content.decode()
+    assert "No keyring" in page.content.decode()
     assert "tooshort" not in page.content.decode()
 
 

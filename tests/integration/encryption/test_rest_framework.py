@@ -66,7 +66,7 @@ def test_a_client_that_sends_back_what_it_was_shown_changes_nothing(
         put = EverythingSerializer(Everything.objects.get(), data=shown)
         assert not put.is_valid()
         assert set(put.errors) == set(VALUES)
-        assert all("could not be read" in str(errors[0]) for errors in put.errors.values())
+        assert {errors[0].code for errors in put.errors.values()} == {"masked"}
     rings(default=[entry("b")], ON_ERROR="sentinel")
     patch = EverythingSerializer(Everything.objects.get(), data={"char": "new"}, partial=True)
     assert patch.is_valid(), patch.errors

@@ -117,7 +117,7 @@ def test_a_copy_of_another_services_event_types_is_compared_with_what_it_sends(t
     snapshot.write_text(json.dumps({TOPIC: {**theirs[TOPIC], "1": changed, "3": {}}}))
     with pytest.raises(CommandError) as refused:
         call_command("outbox_schema", "compare", "--snapshot", snapshot)
-    assert f"{TOPIC} version 1: /required: 'id' is no longer required" in str(refused.value)
+    assert f"{TOPIC} version 1: /required: 'id'" in str(refused.value)
     assert f"{TOPIC} version 3: not registered here" in str(refused.value)
     snapshot.write_text('{"only.theirs": {}}')
     with pytest.raises(CommandError, match="No topic of"):

@@ -1,5 +1,6 @@
 """Finding a person's messages by the keyed tag of one member, and giving sealed payloads another key."""
 
+import re
 from io import StringIO
 from uuid import uuid4
 
@@ -116,9 +117,9 @@ def test_a_key_that_messages_still_need_is_missed(database, settings):
     row = enqueued()
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": NEW_KEY, "index": NEW_INDEX_KEY}}
     missed = [message.msg for message in check_fingerprints(databases=["default"])]
-    place = "django_outbox.outboxmessage.payload (default): 1 values need the key"
-    assert [text.partition(",")[0] for text in missed] == [f"{place} '2026a'", f"{place} 'i1'"]
-    with pytest.raises(CommandError, match=r"payload \(default\): 1 values need the key '2026a'"):
+    place = r"django_outbox\.outboxmessage\.payload \(default\): 1 [^']*'(\w+)'"
+    assert [re.findall(place, text) for text in missed] == [["2026a"], ["i1"]]
+    with pytest.raises(CommandError, match=r"payload \(default\): 1 [^']*'2026a'"):
         call_command("outbox_reencrypt", "django_outbox", stdout=StringIO(), stderr=StringIO())
     OutboxMessage.objects.filter(pk=row.pk).update(status=Status.PUBLISHED, published_at=Now())
     assert check_fingerprints(databases=["default"]) == []

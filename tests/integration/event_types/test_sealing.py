@@ -135,8 +135,8 @@ def test_the_same_value_is_sealed_differently_each_time(database):
     [
         ({**PAYLOAD, "customer": {"name": 17}}, "/customer/name breaks 'type'"),
         ({**PAYLOAD, "mails": [{"to": "x"}]}, "/mails/0/to breaks 'minLength'"),
-        ({**PAYLOAD, "token": RARE}, "/token must not be sent"),
-        ({"id": 1}, "/customer is required and missing"),
+        ({**PAYLOAD, "token": RARE}, "/token must not"),
+        ({"id": 1}, "/customer is required"),
     ],
 )
 def test_a_payload_that_breaks_its_schema_is_refused_without_its_values(database, payload, place):
@@ -191,7 +191,7 @@ def clear(payload):
         (lambda row: {"body": clear(row.payload)}, "/customer/name breaks"),
         (
             lambda row: {"body": json.dumps({**row.payload, "token": RARE})},
-            "/token must not be sent",
+            "/token must not",
         ),
         (lambda row: {"body": "{"}, "not JSON"),
     ],

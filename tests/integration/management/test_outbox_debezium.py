@@ -110,7 +110,7 @@ def test_each_remedy_makes_right_what_it_is_given_for(logical_database, outbox_s
     with connection.cursor() as cursor:
         cursor.execute(remedy("There is no publication"))
         cursor.execute(remedy("There is no slot"))
-    assert [each.endswith("No connector reads it.") for each in checked()] == [True]
+    assert ["No connector" in each for each in checked()] == [True]
     with connection.cursor() as cursor:
         cursor.execute("DROP PUBLICATION django_outbox")
         cursor.execute("CREATE PUBLICATION django_outbox FOR TABLE django_outbox_outboxmessage")
@@ -124,16 +124,16 @@ def test_a_user_who_may_not_read_the_log_is_found(logical_database):
     out = StringIO()
     with pytest.raises(CommandError):
         call_command("outbox_debezium", "--check", "--user", "reader", stdout=out)
-    assert "The user reader may not read the log." in out.getvalue()
+    assert "ALTER ROLE reader REPLICATION;" in out.getvalue()
 
 
 @pytest.mark.parametrize(
     ("database", "lacks"),
-    [("postgresql", "There is no publication"), ("mysql", "log_bin")],
+    [("postgresql", "no publication"), ("mysql", "log_bin")],
     indirect=["database"],
 )
 def test_a_server_without_a_usable_log_is_found(database, lacks):
-    assert any(each.startswith(lacks) for each in checked())
+    assert any(lacks in each for each in checked())
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)

@@ -190,8 +190,8 @@ def test_json_lines_go_to_a_storage_one_file_a_batch(database, outbox_settings, 
 @pytest.mark.parametrize(
     ("archive", "problem"),
     [
-        (7, r"OUTBOX\['ARCHIVE'\] must be the path of a callable"),
-        ({"STORAGE": "default"}, r"OUTBOX\['ARCHIVE'\] must be the path of a callable"),
+        (7, r"OUTBOX\['ARCHIVE'\].*callable.*BACKEND"),
+        ({"STORAGE": "default"}, r"OUTBOX\['ARCHIVE'\].*callable.*BACKEND"),
         ("nowhere.keep", "cannot be imported"),
         (f"{HERE}.batches", "cannot be called"),
         ({"BACKEND": f"{HERE}.keep", "X": 1}, "except BACKEND"),
@@ -218,8 +218,9 @@ def test_an_archive_that_cannot_work_is_refused_before_anything_is_deleted(
 def test_an_archive_and_deleting_at_settle_contradict_each_other(outbox_settings):
     outbox_settings(ARCHIVE=f"{HERE}.keep", RETENTION={"published": 0})
     [(problem, hint)] = settings_problems()
-    assert "the archive never sees it" in problem
-    assert "Keep published messages for a while" in hint
+    assert "OUTBOX['ARCHIVE']" in problem
+    assert "OUTBOX['RETENTION']['published']" in problem
+    assert "ARCHIVE" in hint
 
 
 def test_what_is_archived_shows_no_value(database, archived):

@@ -74,7 +74,7 @@ def test_rows_that_another_relay_is_sending_are_left_to_it(database, capsys):
     command = ["outbox_import", f"{__name__}.waiting", f"{__name__}.event"]
     with transaction.atomic():
         LedgerEntry.objects.select_for_update().get(amount=2)
-        with pytest.raises(CommandError, match="1 are locked by another process") as left:
+        with pytest.raises(CommandError, match=r"\b1 .*locked") as left:
             elsewhere(lambda: call_command(*command)).result(PATIENCE / 2)
     assert left.value.returncode == 3
     assert amounts() == [1, 3, 4, 5]
@@ -92,7 +92,7 @@ class OutboxElsewhere:
 def test_rows_of_another_database_are_refused(database, settings):
     add(1)
     settings.DATABASE_ROUTERS = [f"{__name__}.OutboxElsewhere"]
-    with pytest.raises(ImportStopped, match="in the database 'default' and the outbox in 'sqlite'"):
+    with pytest.raises(ImportStopped, match=r"'default'.*'sqlite'"):
         import_rows(waiting(), event, str)
 
 

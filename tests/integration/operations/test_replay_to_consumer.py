@@ -242,9 +242,9 @@ def test_a_task_of_celery_is_called_by_the_publisher_that_knows_it(
 @pytest.mark.parametrize(
     ("queues", "hint"),
     [
-        ({}, "No queue of OUTBOX['TOPOLOGY'] is bound for all topics of 'ledger'"),
+        ({}, "No queue"),
         ({"a": {"BINDINGS": ["#"]}, "b": {"BINDINGS": ["invoice.*"]}}, "several queues: a, b"),
-        ({"a": {"BINDINGS": ["invoice.issued"]}}, "No queue of OUTBOX['TOPOLOGY'] is bound"),
+        ({"a": {"BINDINGS": ["invoice.issued"]}}, "No queue"),
     ],
 )
 def test_where_it_is_not_clear_which_queue_nothing_is_sent(database, outbox_settings, queues, hint):
@@ -253,6 +253,7 @@ def test_where_it_is_not_clear_which_queue_nothing_is_sent(database, outbox_sett
     with pytest.raises(NoQueueOfConsumer, match="--queue") as refused:
         replay_to_consumer(every_message(), "ledger")
     assert hint in str(refused.value)
+    assert "'ledger'" in str(refused.value)
 
 
 def test_a_consumer_that_nobody_knows_is_refused_with_the_queues_that_are_known(

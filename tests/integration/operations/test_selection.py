@@ -54,10 +54,18 @@ def test_a_description_names_what_was_given_and_no_persons_value():
         since=since,
         index_tags=("i1:abc",),
     )
-    assert selection.describe() == (
-        "dead or pending, topic invoice.*, aggregate user, error containing 'nack', since"
-        f" {since:%Y-%m-%d %H:%M:%S} UTC, person the one whose value was searched for"
-    )
+    described = selection.describe()
+    for given in (
+        "dead",
+        "pending",
+        "invoice.*",
+        "user",
+        "'nack'",
+        f"{since:%Y-%m-%d %H:%M:%S} UTC",
+    ):
+        assert given in described
+    assert "person" in described
+    assert "abc" not in described
     assert Selection().describe() == "all messages"
 
 

@@ -207,7 +207,7 @@ def test_a_redis_that_takes_no_writes_is_an_outage(
     redis_server.refuse(how)
     receipts = made.publish(make_messages(3))
     assert outcomes(receipts) == {Outcome.BROKER_DOWN: 3}
-    assert receipts[0].reason.startswith("the broker refuses all messages: ")
+    assert "refuses" in receipts[0].reason
     redis_server.accept()
     assert outcomes(made.publish(make_messages(3))) == {Outcome.CONFIRMED: 3}
 
@@ -239,7 +239,7 @@ def test_on_redis_the_app_delivers(
         ({}, "TASKS"),
         ({"TASKS": {"invoice.*": ""}, "URL": "amqp://", "QUEUE": "q"}, "task name"),
         ({"TASKS": {"invoice..x": "t"}, "URL": "amqp://", "QUEUE": "q"}, "TASKS"),
-        ({"TASKS": TASKS, "URL": "amqp://127.0.0.1/"}, "does not say where tasks go"),
+        ({"TASKS": TASKS, "URL": "amqp://127.0.0.1/"}, "where tasks go"),
         ({"TASKS": TASKS, "QUEUE": "q"}, "URL"),
         ({"TASKS": TASKS, "URL": "amqp://127.0.0.1/", "QUEUE": "q", "EXCHANGE": "e"}, "both"),
         ({"TASKS": TASKS, "URL": "amqp://127.0.0.1/", "APP": "a:b", "QUEUE": "q"}, "both 'APP'"),

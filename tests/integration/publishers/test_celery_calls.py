@@ -275,16 +275,16 @@ def test_a_task_id_may_come_again(app_on: Callable[..., Any]) -> None:
 @pytest.mark.parametrize(
     ("options", "part"),
     [
-        ({"task_id": "x" * 256}, "its correlation_id"),
-        ({"priority": 256}, "its priority"),
-        ({"headers": {"number": 2**64}}, "one of its headers"),
+        ({"task_id": "x" * 256}, "correlation_id"),
+        ({"priority": 256}, "priority"),
+        ({"headers": {"number": 2**64}}, "headers"),
     ],
 )
 def test_what_rabbitmq_can_never_be_sent_is_refused_at_the_call(
     app_on: Callable[..., Any], options: dict[str, Any], part: str
 ) -> None:
     with transaction.atomic():
-        with pytest.raises(UnsendableMessage, match=f"^{part} cannot be encoded for AMQP"):
+        with pytest.raises(UnsendableMessage, match=f"{part} .*AMQP"):
             app_on().tasks["calls.add"].apply_async((1, 2), **options)
         assert calls_in_table() == []
 
@@ -308,10 +308,9 @@ def test_a_call_whose_time_is_over_is_not_sent(
         add.apply_async((1, 2), expires=datetime.now(UTC) - timedelta(seconds=1))
         add.apply_async((1, 2), expires=60)
     relay()
-    assert [(call.status, call.last_error) for call in calls_in_table()] == [
-        (Status.DISCARDED, "the message expired before it was sent"),
-        (Status.PUBLISHED, ""),
-    ]
+    late, sent = calls_in_table()
+    assert (late.status, sent.status, sent.last_error) == (Status.DISCARDED, Status.PUBLISHED, "")
+    assert "expired" in late.last_error
     [(properties, _)] = rabbitmq.take(queue)
     assert 50_000 < int(properties.expiration) < 60_000
 

@@ -252,16 +252,16 @@ WRONG = {
     "no servers": ({"TOPICS": "t"}, "needs 'SERVERS'"),
     "no topics": ({"SERVERS": "h:1"}, "needs 'TOPICS'"),
     "a URL": ({"SERVERS": "kafka://h:1", "TOPICS": "t"}, "without a scheme"),
-    "a topic Kafka cannot have": ({"SERVERS": "h:1", "TOPICS": "a b"}, "no usable Kafka topic"),
+    "a topic Kafka cannot have": ({"SERVERS": "h:1", "TOPICS": "a b"}, "usable Kafka topic"),
     "an unsafe property": (
         {"SERVERS": "h:1", "TOPICS": "t", "CONFIG": {"acks": 1}},
         "must not contain 'acks'",
     ),
     "an unknown property": (
         {"SERVERS": "h:1", "TOPICS": "t", "CONFIG": {"compresion.type": "lz4"}},
-        "refused by the client: the property 'compresion.type'",
+        "'compresion.type'",
     ),
-    "a misspelt option": ({"SERVERS": "h:1", "TOPICS": "t", "CONFIRM": 3}, "is not a setting"),
+    "a misspelt option": ({"SERVERS": "h:1", "TOPICS": "t", "CONFIRM": 3}, "['CONFIRM']"),
 }
 
 

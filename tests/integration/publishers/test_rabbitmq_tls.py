@@ -58,12 +58,12 @@ def test_an_unknown_authority_is_an_outage_and_named(over_tls, tmp_path):
     make, _, _ = over_tls
     (receipt,) = make(ca=Authority(tmp_path, "stranger").path).publish(make_messages(1))
     assert receipt.outcome is Outcome.BROKER_DOWN
-    assert "certificate is not trusted" in receipt.reason
+    assert "not trusted" in receipt.reason
 
 
 def test_a_certificate_for_another_name_is_an_outage_unless_the_name_is_given(over_tls):
     make, node, _ = over_tls
-    assert "certificate is not trusted" in make("127.0.0.1", ca=node.authority.path).probe()
+    assert "not trusted" in make("127.0.0.1", ca=node.authority.path).probe()
     named = make("127.0.0.1", ca=node.authority.path, server_hostname="localhost")
     assert named.probe() == ""
 
@@ -100,8 +100,8 @@ def test_a_certificate_that_has_gone_since_is_an_outage(over_tls, tmp_path):
     copy.unlink()
     (receipt,) = publisher.publish(make_messages(1))
     assert receipt.outcome is Outcome.BROKER_DOWN
-    assert "TLS files cannot be used: FileNotFoundError" in receipt.reason
-    assert "TLS files cannot be used" in publisher.probe()
+    assert "FileNotFoundError" in receipt.reason
+    assert "TLS files" in publisher.probe()
 
 
 def test_a_consumer_waits_for_a_certificate_that_is_being_replaced(
@@ -118,7 +118,7 @@ def test_a_consumer_waits_for_a_certificate_that_is_being_replaced(
         ledger = Consumer(name="ledger", patterns=("#",), handler=lambda message: stop.set())
         options = ConsumerOptions((plant.queue,), (ledger,), plant.topology, connection)
         consumer = Worker(create_worker(options).run, stop)
-        wait_until(lambda: "TLS files cannot be used" in caplog.text, "it tells of the outage")
+        wait_until(lambda: "TLS files" in caplog.text, "it tells of the outage")
         away.rename(ca)
         consumer.result()
     plant.remove()

@@ -79,7 +79,7 @@ def test_a_replay_to_a_new_consumer_says_what_kafka_does_by_itself(
     outbox_settings: Callable[..., None],
 ) -> None:
     outbox_settings(PUBLISHERS={"default": KAFKA})
-    with pytest.raises(NoQueueOfConsumer, match="a queue of its own"), destination_of("search"):
+    with pytest.raises(NoQueueOfConsumer, match=r"Kafka.*'search'"), destination_of("search"):
         pass
 
 

@@ -597,9 +597,7 @@ def test_many_failures_of_one_kind_are_one_log_line(database, caplog):
     enqueued(50)
     relay_to(always(Outcome.REJECTED)).run_once()
     lines = [record for record in caplog.records if record.name == "django_outbox.relay"]
-    assert [record.getMessage().split(":")[0] for record in lines] == [
-        "Publishing failed, 50 messages will be tried again"
-    ]
+    assert [record.event for record in lines] == ["message_failed"]
     assert lines[0].count == 50
 
 

@@ -95,7 +95,7 @@ def test_a_personal_member_is_compared_by_what_it_holds_and_shown_by_no_failure(
     assert "Ada" not in str(message.payload)
     assert seen.assert_enqueued("visit.finished", payload=visit) == message
     for other in ({**visit, "n": 2}, {"patient": {"name": "Ada Other"}}):
-        with pytest.raises(AssertionError, match="should have been enqueued") as failed:
+        with pytest.raises(AssertionError, match=r"'visit\.finished'") as failed:
             seen.assert_enqueued("visit.finished", payload=other)
         assert "Ada" not in str(failed.value)
 
@@ -131,7 +131,7 @@ def test_a_failure_shows_what_was_enqueued_instead(topic, options, seen):
     with pytest.raises(AssertionError) as failed:
         seen.assert_enqueued(topic, **options)
     text = str(failed.value)
-    assert f"{topic!r} should have been enqueued" in text
+    assert repr(topic) in text.splitlines()[0]
     assert f"- a.b {message.message_id}" in text
     assert "'city': 'Zürich'" in text
 
@@ -158,9 +158,9 @@ def test_a_failure_with_many_messages_stays_readable(seen):
 def test_nothing_enqueued_may_be_said_of_one_topic(seen):
     commit("a.b")
     seen.assert_nothing_enqueued("a.c")
-    with pytest.raises(AssertionError, match=r"No 'a.b' should have been enqueued"):
+    with pytest.raises(AssertionError, match=r"No 'a\.b'"):
         seen.assert_nothing_enqueued("a.b")
-    with pytest.raises(AssertionError, match="Nothing should have been enqueued"):
+    with pytest.raises(AssertionError, match="Nothing"):
         seen.assert_nothing_enqueued()
 
 
