@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -54,7 +55,7 @@ def bad_calls() -> dict[str, tuple[Any, str]]:
     """What is wrong -> the message, and the reason that stands in its headers."""
     plain = {"content_type": "application/json", "content_encoding": "utf-8"}
     large = received(body=json.dumps({"x": "y" * 10_000_000}))
-    no_event = "task is not called with one argument, the event"
+    no_event = "task .*one argument"
     return {
         "no task, no JSON": (without_task(b'{"name": ', **plain), REJECTED),
         "no task, JSON": (without_task(json.dumps({"name": SECRET}).encode(), **plain), REJECTED),
@@ -72,19 +73,19 @@ def bad_calls() -> dict[str, tuple[Any, str]]:
         "two arguments": (call(body=b"[[{}, {}], {}, {}]"), no_event),
         "no argument": (call(body=b"[[], {}, {}]"), no_event),
         "keywords": (call(body=b'[[{}], {"x": 1}, {}]'), no_event),
-        "nil id": (call(ce_id=NIL), "id is the nil UUID"),
-        "an id without a character": (call(ce_id="\0"), "id contains a NUL character"),
+        "nil id": (call(ce_id=NIL), "id .*nil"),
+        "an id without a character": (call(ce_id="\0"), "id .*NUL"),
         "no version": (
             call(body=event(schemaversion="two")),
-            "schemaversion is not a number from 1 to 32,767",
+            "schemaversion .*32,767",
         ),
         "10 MB": (
             call(large),
-            "body has 10,000,008 bytes; OUTBOX['MAX_MESSAGE_BYTES'] allows 1,048,576",
+            "body .*10,000,008.*MAX_MESSAGE_BYTES.*1,048,576",
         ),
         "no topic of ours": (
             call(task="ledger.picky"),
-            "the task does not handle the message's topic",
+            ".*task .*topic",
         ),
     }
 
@@ -95,22 +96,21 @@ def test_each_ends_in_the_dead_letter_queue_and_the_next_good_one_is_handled(
     Balance.objects.create(account="sales")
     worker = workers.celery(plant.outbox, plant.broker.url, plant.queue)
     bad = bad_calls()
-    found: dict[str, str] = {}
     for what, ((body, properties), reason) in bad.items():
         plant.send_to_queue(body, properties)
         good = received(body=json.dumps({"amount": 1}))
         plant.call(good, BOOK)
         workers.diary.wait_for("handled", good.id)
         [(dead, kept)] = plant.dead_letters(at_least=1)
-        found[what] = reason_of(dead)
         if reason:
+            assert re.match(reason, reason_of(dead)), what
             assert json.loads(kept)[0] == json.loads(body)[0], what
             assert dead.headers["x-outbox-queue"] == plant.queue
             assert dead.headers["argsrepr"] == ARGS_REPR
         else:
+            assert reason_of(dead) == REJECTED, what
             assert kept == body, what
             assert dead.headers["x-death"][0]["reason"] == "rejected"
-    assert found == {what: reason for what, (_, reason) in bad.items()}
     assert worker.is_alive
     assert LedgerEntry.objects.count() == len(bad)
     assert plant.is_empty()

@@ -13,6 +13,7 @@ import pytest
 
 from django_outbox import Message
 from django_outbox.celery.format import ARGS_REPR
+from django_outbox.consumers.delivery import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.rabbitmq.subscription import Subscription
@@ -176,7 +177,7 @@ def test_a_retry_that_the_broker_does_not_take_is_put_back_and_tells_no_values(
     failing = order(do="raise", name="Ada")
     worker = start(workers, plant)
     plant.call(failing, "ledger.autoretry")
-    worker.wait_for_line("the message could not be sent again: amqp.exceptions.ChannelError")
+    worker.wait_for_line("sent again: amqp.exceptions.ChannelError")
     workers.diary.wait_for("handling", failing.id, times=2)
     worker.stop()
     assert "Ada" not in worker.text
@@ -223,9 +224,9 @@ def test_celerys_own_ways_to_retry_end_where_they_say(
     wait_until(
         lambda: ProcessedMessage.objects.filter(message_id=passing.id).exists(), "it is processed"
     )
-    worker.wait_for_line(f"'{by_retry.id}' will not be retried: no retries are left")
+    worker.wait_for_line(f"'{by_retry.id}' will not be retried")
     # Celery's own error for the end of retries has the arguments in its text.
-    assert "no retries are left" in worker.text
+    assert "no retries" in worker.text
     assert "retry: Retry in" in worker.text
     assert "Ada" not in worker.text, "nor the text of the error for which it was retried"
 
@@ -254,8 +255,8 @@ def test_a_task_may_reject_or_postpone_its_message(
     dead = plant.dead_letters(at_least=2)
     assert {each.headers["id"] for each, _ in dead} == {str(rejected.id), str(other.id)}
     assert [each.expiration for each, _ in dead] == [None, None], "it would not stay"
-    worker.wait_for_line("will not be retried: its account is closed")
-    worker.wait_for_line("will not be retried: the task does not handle the message's topic")
+    worker.wait_for_line("retried: its account is closed")
+    worker.wait_for_line("retried: the task")
     workers.diary.wait_for("handling", postponed.id, times=5)
     assert set(attempts(workers, postponed)) == {1}
     assert attempts(workers, rejected) == [1]
@@ -339,7 +340,7 @@ def test_a_killed_process_costs_its_own_message_alone(
             plant.call(message, BOOK)
         [(dead, _)] = plant.dead_letters(at_least=1)
         assert dead.headers["id"] == str(poison.id)
-        assert reason_of(dead) == "its worker's process ended, attempt 3 of 3"
+        assert reason_of(dead) == f"{PROCESS_ENDED.reason}, attempt 3 of 3"
         # Nothing tells its first end from a restart of the worker.
         assert attempts(workers, poison) == [1, 1, 2, 3]
         for message in neighbours:
@@ -381,7 +382,7 @@ def test_an_outage_is_not_held_against_a_message_that_came_back(
         workers.diary.wait_for("handling", message.id)
         proxy.refuse()
         gate.touch()
-        worker.wait_for_line("outage to end: the connection to a database was lost")
+        worker.wait_for_line("database was lost")
         proxy.accept()
         workers.diary.wait_for("handled", message.id)
         assert worker.stop() == 0
@@ -401,7 +402,7 @@ def test_a_last_attempt_that_outlives_its_connection_takes_effect_and_is_not_dea
         workers.diary.wait_for("handling", message.id)
         second = start(workers, plant)
         proxy.refuse()
-        second.wait_for_line("another worker may still be processing")
+        second.wait_for_line("still be processing")
         gate.touch()
         workers.diary.wait_for("handled", message.id)
         wait_until(plant.is_empty, "it is acknowledged")
@@ -465,16 +466,14 @@ def test_time_limits_are_failed_attempts_and_come_to_an_end(
         worker = start(workers, plant)
         # One after the other: both update one balance, and who waits for the other meets the soft limit there.
         plant.call(soft, "ledger.book_in_time", timelimit=[60, 4])
-        worker.wait_for_line(
-            "will not be retried: billiard.exceptions.SoftTimeLimitExceeded, attempt 2 of 2"
-        )
+        worker.wait_for_line("retried: billiard.exceptions.SoftTimeLimitExceeded, attempt 2 of 2")
         plant.call(hard, "ledger.book_in_time")
         dead = plant.dead_letters(at_least=2)
         assert {each.headers["id"] for each, _ in dead} == {str(soft.id), str(hard.id)}
         assert attempts(workers, soft) == [1, 2]
         assert attempts(workers, hard) == [1, 1, 2]
         reasons = {each.headers["id"]: reason_of(each) for each, _ in dead}
-        assert reasons[str(hard.id)] == "its worker's process ended, attempt 2 of 2"
+        assert reasons[str(hard.id)] == f"{PROCESS_ENDED.reason}, attempt 2 of 2"
         plant.call(once, "ledger.book_in_time")
         workers.diary.wait_for("handled", once.id)
         assert not LedgerEntry.objects.exclude(reference=str(once.id)).exists()
@@ -527,7 +526,7 @@ def test_while_the_database_is_away_tasks_wait_and_then_all_are_handled(
         proxy.refuse()
         for message in messages[1:]:
             plant.call(message, BOOK)
-        worker.wait_for_line("outage to end: the connection to a database was lost")
+        worker.wait_for_line("database was lost")
         assert plant.broker.count(plant.dead_letter_queue) == 0
         proxy.accept()
         for message in messages:

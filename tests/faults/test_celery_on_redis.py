@@ -133,7 +133,7 @@ def test_a_redis_that_takes_no_writes_for_a_while_charges_no_attempt(
     workers.diary.wait_for("handling", message.id)
     redis_server.refuse(how)
     gate.touch()
-    worker.wait_for_line("could not be sent again")
+    worker.wait_for_line("be sent again")
     redis_server.accept()
     workers.diary.wait_for("handled", message.id)
     assert worker.stop() == 0

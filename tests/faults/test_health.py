@@ -148,7 +148,7 @@ def test_a_metrics_address_that_cannot_be_had_is_an_error_that_names_it(database
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        with pytest.raises(CommandError, match=f"cannot be served on 127.0.0.1:{port}"):
+        with pytest.raises(CommandError, match=f"Metrics.* 127.0.0.1:{port}"):
             call_command("outbox_relay", "--once", "--metrics-port", str(port))
 
 

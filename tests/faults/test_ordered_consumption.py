@@ -20,6 +20,7 @@ import pytest
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer
+from django_outbox.consumers.delivery import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import ProcessedMessage
@@ -281,7 +282,7 @@ def test_what_ends_its_consumer_comes_to_an_end_in_a_partition_too(
     wait_until(is_handled, "the one behind it is handled", every=0.05)
     [(properties, _)] = partitioned.dead_letters(at_least=1)
     assert properties.message_id == str(poison.id)
-    assert reason_of(properties) == "its worker's process ended, attempt 3 of 3"
+    assert reason_of(properties) == f"{PROCESS_ENDED.reason}, attempt 3 of 3"
 
 
 def test_a_message_that_nobody_began_is_handled_however_often_it_came_back(

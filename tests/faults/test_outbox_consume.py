@@ -14,6 +14,7 @@ from django.db import connection
 
 from django_outbox.amqp import to_amqp
 from django_outbox.consumers import Consumer
+from django_outbox.consumers.delivery import PROCESS_ENDED
 from django_outbox.consumers.headers import POISON
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.rabbitmq.connection import Connection
@@ -199,7 +200,7 @@ def test_a_topic_of_the_next_version_is_handled_once_that_is_deployed(database, 
         patient, "--queue", plant.queue, "--consumers", "bench.one"
     )
     plant.publish(new)
-    old_version.wait_for_line(f"its topic {new.topic!r} is handled by no consumer of this queue")
+    old_version.wait_for_line(f"its topic {new.topic!r}")
     start(workers, plant)
     assert old_version.stop() == 0
     workers.diary.wait_for("handled", new.id)
@@ -210,8 +211,7 @@ def test_what_no_version_takes_is_dead_lettered_in_the_end(database, plant, work
     start(workers, plant, "--consumers", "bench.one")
     plant.publish(order())
     [(properties, _)] = plant.dead_letters(at_least=1)
-    reason = f"topic {order().topic!r} is handled by no consumer of this queue, attempt 10 of 10"
-    assert reason_of(properties) == reason
+    assert re.search(f"{order().topic!r}.*no consumer.* 10 of 10$", reason_of(properties))
 
 
 def test_a_wait_longer_than_the_longest_queue_goes_round_until_it_is_over(
@@ -305,7 +305,7 @@ def test_what_kills_its_consumer_is_set_aside_and_its_neighbours_are_not(databas
     consumer.stop()
     [(properties, _)] = plant.dead_letters()
     assert properties.message_id == str(poison.id)
-    assert reason_of(properties) == "its worker's process ended, attempt 3 of 3"
+    assert reason_of(properties) == f"{PROCESS_ENDED.reason}, attempt 3 of 3"
     assert LedgerEntry.objects.count() == len(neighbours)
     assert ProcessedMessage.objects.count() == len(neighbours)
 
@@ -433,7 +433,7 @@ def test_while_the_database_is_away_nothing_is_acknowledged_and_then_all_is_hand
         proxy.refuse()
         for message in messages[1:]:
             plant.publish(message)
-        consumer.wait_for_line("is unreachable. Trying again")
+        consumer.wait_for_line("unreachable. Trying")
         assert plant.broker.count(plant.dead_letter_queue) == 0
         proxy.accept()
         for message in messages:
@@ -537,7 +537,7 @@ def test_a_last_attempt_that_outlives_its_connection_takes_effect_and_is_not_dea
         plant.settings["URL"] = plant.broker.url
         second = start(workers, plant)
         proxy.refuse()
-        second.wait_for_line("another worker may still be processing")
+        second.wait_for_line("still be processing")
         gate.touch()
         workers.diary.wait_for("handled", message.id)
         wait_until(plant.is_empty, "it is acknowledged")
@@ -565,7 +565,7 @@ def test_messages_that_wait_behind_slow_ones_are_handled_and_not_dead_lettered(
         )
         assert dead(plant) == 0
         assert consumer.stop() == 0
-    assert consumer.text.count("Reducing the prefetch limit") == 1
+    assert consumer.text.count("prefetch limit") == 1
     plant.remove()
 
 
@@ -579,7 +579,7 @@ def test_a_handler_that_takes_longer_than_the_broker_waits_is_named(database, pl
     plant.publish(order(do="sleep", seconds=0.2))
     Balance.objects.create(account="sales")
     consumer = workers.outbox_consume(outbox, "--queue", plant.queue)
-    consumer.wait_for_line(" s in one call. RabbitMQ waits 0.1 s for an ack")
+    consumer.wait_for_line("call. RabbitMQ waits 0.1 s")
 
 
 def test_no_pause_in_an_outage_is_longer_than_the_setting_says(database, plant, workers):

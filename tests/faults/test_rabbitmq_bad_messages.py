@@ -47,7 +47,7 @@ def test_a_message_that_no_queue_takes_is_rejected_and_no_other(rabbitmq, rabbit
         expected = Outcome.REJECTED if i in stray else Outcome.CONFIRMED
         assert receipts[message.id].outcome is expected
         assert receipts[message.id].is_unroutable is (i in stray)
-    assert "no queue is bound" in receipts[sent[30].id].reason
+    assert "NO_ROUTE" in receipts[sent[30].id].reason
     assert rabbitmq.ids(queue) == [m.id for i, m in enumerate(sent) if i not in stray]
 
 

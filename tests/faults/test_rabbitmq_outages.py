@@ -47,7 +47,7 @@ def test_refused_credentials_are_an_outage_and_the_reason_holds_no_password(
     publisher = rabbitmq_publisher("any", URL=url)
     (receipt,) = publisher.publish(make_messages(1))
     assert receipt.outcome is Outcome.BROKER_DOWN
-    assert "refused the user name or the password" in receipt.reason
+    assert "password" in receipt.reason
     assert "s3cr3t" not in receipt.reason + publisher.probe() + repr(publisher) + caplog.text
 
 

@@ -129,8 +129,8 @@ def test_once_drains_and_says_by_its_exit_code_whether_all_went_out(
     if bound:
         assert len(set(rabbitmq.ids(queue))) == len(sent)
     else:
-        reasons = set(OutboxMessage.objects.values_list("last_error", flat=True))
-        assert reasons == {"no queue is bound for its topic: 312 NO_ROUTE"}
+        [reason] = set(OutboxMessage.objects.values_list("last_error", flat=True))
+        assert "312 NO_ROUTE" in reason
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)

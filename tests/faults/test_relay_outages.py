@@ -210,7 +210,8 @@ def test_a_settle_is_given_up_when_the_lease_is_over(
     relay = Relay(publisher_for=lambda alias: AwayWhileSettled(away))
     assert relay.run_once() == Totals(claimed=3, lost=3)
     away.__exit__(None, None, None)
-    assert "3 messages could not be settled" in caplog.text
+    failed = [each for each in caplog.records if getattr(each, "event", "") == "settle_failed"]
+    assert 3 in {each.count for each in failed}
     publisher = ScriptedPublisher()
     relay = Relay(publisher_for=lambda alias: publisher)
     wait_until(lambda: relay.run_once() == Totals(3, 3), "they are published again", every=0.1)
@@ -271,7 +272,7 @@ def test_a_database_that_is_away_is_not_said_to_be_back_while_the_broker_is_down
     publisher = Down()
     with database_away():
         Relay(publisher_for=lambda alias: publisher).run(stop)
-    assert "The database is back" not in caplog.text
+    assert "database_back" not in {getattr(each, "event", "") for each in caplog.records}
 
 
 def test_a_database_that_gives_statements_up_is_waited_for(database, running, caplog):

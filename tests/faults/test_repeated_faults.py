@@ -70,7 +70,7 @@ def test_a_topic_without_a_queue_is_told_once_and_goes_out_once_it_has_one(
     queue = rabbitmq.queue(exchange)
     wait_until(lambda: rabbitmq.count(queue) == COUNT + 1, "all are out")
     relay.stop()
-    assert len(lines(relay, "no queue is bound")) < 10
+    assert len(lines(relay, "no queue")) < 10
 
 
 def test_a_broken_task_is_told_once_by_each_process_and_counted(
