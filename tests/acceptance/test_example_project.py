@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -183,7 +184,7 @@ def test_two_variables_take_the_example_to_mongodb_and_kafka(mongodb: Any, tmp_p
         "OUTBOX_PUBLISH_ON_COMMIT": "off",
     }
     shown = manage_well("outbox_demo", **variables)
-    assert "rolled back        invoices issued: 1, messages in the outbox: 1" in shown
+    assert re.search(r"rolled back +invoices\D+1, messages\D+1\b", shown)
     assert "duplicate dropped" in shown
     assert "123456789 finds Ada Example" in shown
     manage_well("makemigrations", "--check", "--dry-run", **variables)

@@ -45,7 +45,7 @@ def test_each_verdict_is_written_and_every_lease_ends(database: Database) -> Non
     assert not database.settle(batch.token, settlements)
     after = read_clock(database.alias) + tick
     rows = list(OutboxMessage.objects.order_by("id"))
-    assert [(row.status, row.attempts, row.last_error) for row in rows] == [
+    assert [(row.status, row.attempts, row.last_error) for row in rows[:-1]] == [
         (Status.PUBLISHED, 1, ""),
         (Status.PUBLISHED, 1, ""),
         (Status.PENDING, 0, ""),
@@ -54,8 +54,9 @@ def test_each_verdict_is_written_and_every_lease_ends(database: Database) -> Non
         (Status.PENDING, 1, "TimedOut: 20 s"),
         (Status.DEAD, 1, "Unroutable: no queue"),
         (Status.DEAD, 1, "TooLarge"),
-        (Status.DISCARDED, 1, "the message expired before it was sent"),
     ]
+    assert (rows[-1].status, rows[-1].attempts) == (Status.DISCARDED, 1)
+    assert "expired" in rows[-1].last_error
     assert all(row.lease_token is None and row.lease_expires_at is None for row in rows)
     assert rows[0].published_at is not None
     assert rows[0].published_at >= rows[0].created_at

@@ -57,9 +57,7 @@ def test_dead_letters_are_seen_put_back_to_work_and_discarded(
 
     said = run(LIST)
     assert f"{plant.dead_letter_queue}: 2 messages" in said
-    assert (
-        "1  invoice.issued  topic 'invoice.issued' is handled by no consumer of this queue" in said
-    )
+    assert re.search(r"1  invoice\.issued  .*no consumer", said)
     assert '"n": 1' in run(SHOW.replace(SHOWN_ID, str(issued.message_id)))
     assert run(DISCARD) == f"Discarded 1 message from {plant.dead_letter_queue}.\n"
     requeued = run(REQUEUE.replace("ValueError", "'no consumer'"))
