@@ -33,6 +33,16 @@ def scalars(connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]) -> 
 
     All queries run in one statement, so their results are consistent with each other.
     """
+    with connection.cursor() as cursor:
+        cursor.execute(*scalars_sql(connection, queries))
+        found: tuple[Any, ...] = cursor.fetchone()
+    return found
+
+
+def scalars_sql(
+    connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]
+) -> tuple[str, list[Any]]:
+    """Return the statement that ``scalars()`` runs, and its parameters."""
     now, params = sql_of_now(connection)
     columns, params = [now], [*params]
     for query in queries:
@@ -42,10 +52,7 @@ def scalars(connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]) -> 
             sql = f"SELECT count(*) FROM ({sql}) AS counted{where}"
         columns.append(f"({sql})")
         params += its_params
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT {', '.join(columns)}", params)
-        found: tuple[Any, ...] = cursor.fetchone()
-    return found
+    return f"SELECT {', '.join(columns)}", params
 
 
 class Group(NamedTuple):

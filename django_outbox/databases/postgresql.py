@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
@@ -37,7 +37,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.bounded import ScalarQuery
+from django_outbox.databases.bounded import ScalarQuery, scalars_sql
 from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
 from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import (
@@ -332,6 +332,11 @@ _IDENTITY = """
 SELECT extract(epoch FROM pg_postmaster_start_time()), current_database(), to_regclass(%s)::oid
 """
 _WALK_INDEXES = f"SELECT {_PLANNER_SETTINGS}"
+_READ_IN_ORDER = (
+    "SELECT set_config('jit', 'off', TRUE), set_config('enable_seqscan', 'off', TRUE),"
+    " set_config('enable_bitmapscan', 'off', TRUE), set_config('enable_sort', 'off', TRUE),"
+    " set_config('work_mem', '64MB', TRUE), set_config('max_parallel_workers_per_gather', '0', TRUE)"
+)
 
 
 class PostgreSQL(Database):
@@ -367,14 +372,11 @@ class PostgreSQL(Database):
         then read and sort a whole backlog instead of stopping at the limit. The settings make it read each
         index in order, keep subqueries hashed, and skip JIT compilation.
         """
-        with self.rolled_back(), self.connection.cursor() as cursor:
-            cursor.execute(
-                "SELECT set_config('jit', 'off', TRUE), set_config('enable_seqscan', 'off', TRUE),"
-                " set_config('enable_bitmapscan', 'off', TRUE), set_config('enable_sort', 'off', TRUE),"
-                " set_config('work_mem', '64MB', TRUE),"
-                " set_config('max_parallel_workers_per_gather', '0', TRUE)"
-            )
-            return super().scalars(queries)
+        sql, params = scalars_sql(self.connection, queries)
+        # In autocommit mode, statements that are sent together form a transaction, which ends the settings.
+        is_alone = self.connection.get_autocommit()
+        with nullcontext() if is_alone else self.rolled_back(), self.connection.cursor() as cursor:
+            return run_together(cursor, [_READ_IN_ORDER, sql], params)[0]
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:

@@ -35,7 +35,13 @@ def explained(alias: str = "default") -> Iterator[list[Explained]]:
         execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any
     ) -> Any:
         plan = ""
-        if sql.lstrip().upper().startswith(("SELECT", "WITH")):
+        settings, separator, last = sql.partition("; ")
+        if separator and settings.startswith("SELECT set_config") and "; " not in last:
+            execute(f"{settings}; EXPLAIN {last}", params, many, context)
+            if type(connection.connection).__module__.partition(".")[0] == "psycopg":
+                context["cursor"].nextset()
+            plan = "\n".join(line for (line,) in context["cursor"].fetchall())
+        elif sql.lstrip().upper().startswith(("SELECT", "WITH")):
             execute(explain(connection) + sql, params, many, context)
             plan = "\n".join(" ".join(map(str, row)) for row in context["cursor"].fetchall())
         found.append(Explained(sql, plan))
