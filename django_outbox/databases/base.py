@@ -538,6 +538,7 @@ class Database(ABC):
         sql = FIRST_PARKED.format(
             table=self.table,
             by_aggregate=self.dialect.force_index.format("django_outbox_aggregate"),
+            by_due_time=self.dialect.force_index.format("django_outbox_due"),
             unordered=loose,
             ids=", ".join(map(str, row_ids)),
             **self.parked_words,

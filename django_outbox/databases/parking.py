@@ -30,7 +30,8 @@ _SHIFTED: Final = {
 }
 
 # For each given row, the first parked row of its aggregate that was never attempted, and the first that was. The
-# comparisons are written as ranges, so that only the indexes by aggregate have the requested order.
+# comparisons are written as ranges, so that only the indexes by aggregate have the requested order. The last
+# condition is evaluated once, and saves these lookups if no row is parked.
 FIRST_PARKED: Final = """
 SELECT (
     SELECT id FROM {table} AS other {by_aggregate}
@@ -43,7 +44,10 @@ SELECT (
         AND {same_id} AND {parked} AND NOT {unordered}
     ORDER BY aggregate_id, id LIMIT 1
 )
-FROM {table} AS one WHERE id IN ({ids})
+FROM {table} AS one WHERE id IN ({ids}) AND (
+    SELECT id FROM {table} AS other {by_due_time} WHERE status = 'pending' AND {parked}
+    ORDER BY available_at LIMIT 1
+) IS NOT NULL
 """
 _FROM, _UNTIL = (f"'{each:%Y-%m-%d %H:%M:%S}'" for each in (PARKED_FROM, PARKED_UNTIL))
 _SAME_ID: Final = "aggregate_id = one.aggregate_id"
