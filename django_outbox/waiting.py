@@ -21,13 +21,14 @@ from uuid import UUID
 
 from django.conf import settings
 from django.db import NotSupportedError
-from django.db.models import F, QuerySet
+from django.db.models import F, Q, QuerySet
 from django.utils.crypto import salted_hmac
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.parking import is_parked
 from django_outbox.exceptions import InvalidKey
 from django_outbox.keys import Cancellation, Key, KeyOutcome, Replace, Unique, check_key_name
 from django_outbox.models import Delivery, DeliveryStatus, MessageKey, OutboxMessage, Status
@@ -246,7 +247,8 @@ def _is_overdue(database: Database, stored: MessageKey, key: Key) -> bool:
     remaining = _remaining_wait(database, stored, key)
     if stored.message_id is None or remaining is None or remaining > timedelta(0):
         return False
-    due = _messages(database).filter(message_id=stored.message_id, available_at__lte=DatabaseNow())
+    is_due = Q(available_at__lte=DatabaseNow()) | is_parked()  # Only due messages are parked.
+    due = _messages(database).filter(is_due, message_id=stored.message_id)
     return due.exclude(status=Status.DISCARDED).exists()
 
 

@@ -12,6 +12,7 @@ from django.db.models.functions import Concat, Least
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.models import OutboxMessageQuerySet, Status
@@ -60,7 +61,7 @@ def requeue(
 
     Dead messages become pending again, and their attempt count is reset. Retrying messages keep
     their attempt count and their position within their aggregate. ``last_error`` is not cleared, so
-    it still shows why the message failed.
+    it still shows why the message failed. Messages that a pause holds back are skipped.
     """
     return _change(messages, _requeue, chunk, progress, record)
 
@@ -280,7 +281,7 @@ _UNPUBLISHED = (Status.DEAD, Status.PENDING)
 REQUEUE = Action(
     "requeue",
     requeue,
-    Q(status=Status.DEAD) | Q(status=Status.PENDING, attempts__gt=0) | _POSTPONED,
+    Q(status=Status.DEAD) | (Q(status=Status.PENDING, attempts__gt=0) | _POSTPONED) & ~is_parked(),
     _UNPUBLISHED,
     is_for_tried=True,
 )
