@@ -20,6 +20,8 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import transaction
 from django.dispatch import Signal
 from django.utils import timezone
+from django.utils.functional import Promise
+from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
 from django_outbox.encryption import conf, journal, subject_keys
 from django_outbox.encryption.erasure_places import Erasure, Person, Place
@@ -36,15 +38,21 @@ logger = logging.getLogger("django_outbox.encryption")
 subject_erased = Signal()
 
 _places: dict[str, Place] = {"columns": Columns()}
-_NOT_UNDER_THE_KEY = {
-    "other columns": "Columns that are not encrypted, and encrypted fields that name no subject,"
-    " keep their values. The person's id stays too.",
-    "older values": "Backups and other copies of values from before the subject was declared stay"
-    ' readable with the keyring "default".',
+_NOT_UNDER_THE_KEY: dict[str, str | Promise] = {
+    gettext_noop("other columns"): gettext_lazy(
+        "Columns that are not encrypted, and encrypted fields that name no subject,"
+        " keep their values. The person's id stays too."
+    ),
+    gettext_noop("older values"): gettext_lazy(
+        "Backups and other copies of values from before the subject was declared stay"
+        ' readable with the keyring "default".'
+    ),
 }
-_unreached = {
-    "copies in plaintext": "Logs, caches, search indexes, files, and audit tables such as those of"
-    " django-reversion and of the admin keep what was written to them.",
+_unreached: dict[str, str | Promise] = {
+    gettext_noop("copies in plaintext"): gettext_lazy(
+        "Logs, caches, search indexes, files, and audit tables such as those of"
+        " django-reversion and of the admin keep what was written to them."
+    ),
 }
 
 
@@ -59,13 +67,14 @@ def register_place(name: str, place: Place) -> None:
     _places[name] = place
 
 
-def register_unreached(name: str, explanation: str) -> None:
+def register_unreached(name: str, explanation: str | Promise) -> None:
     """Add a warning to every erasure report about a store that ``erase()`` cannot clean.
 
     Call this function from an app's ``ready()``.
 
     :param name: The name of the store, such as ``"search index"``.
-    :param explanation: What the store may hold, and how to remove it.
+    :param explanation: What the store may hold, and how to remove it. It may be a lazy
+        translation.
     """
     _unreached[name] = explanation
 
@@ -109,7 +118,8 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
             for row in rows if is_new else living:
                 _destroy(row, using)
             transaction.on_commit(partial(_record, rows, report), using=using)
-    report.not_reached |= _backups(rows) | _NOT_UNDER_THE_KEY | _unreached
+    general = {name: str(text) for name, text in (_NOT_UNDER_THE_KEY | _unreached).items()}
+    report.not_reached |= _backups(rows) | general
     return report
 
 
@@ -177,9 +187,13 @@ def _record(rows: list[SubjectKey], report: Erasure) -> None:
 
 def _backups(rows: list[SubjectKey]) -> dict[str, str]:
     kids = sorted({kid for row in rows for kid in row.wrapped_by.split()})
-    until = f" until these keys of the keyring {conf.SUBJECTS!r} are destroyed: {', '.join(kids)}"
-    tags = "Blind index tags in backups stay usable until their index key is destroyed."
-    return {"backups": f"Backups can be decrypted{until}. {tags}" if kids else tags}
+    text = gettext("Blind index tags in backups stay usable until their index key is destroyed.")
+    if kids:
+        until = gettext(
+            "Backups can be decrypted until these keys of the keyring %(ring)r are destroyed: %(kids)s."
+        ) % {"ring": conf.SUBJECTS, "kids": ", ".join(kids)}
+        text = f"{until} {text}"
+    return {gettext_noop("backups"): text}
 
 
 # After a restore.

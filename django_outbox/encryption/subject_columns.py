@@ -13,6 +13,7 @@ from django.contrib.auth import get_user_model
 from django.core.exceptions import ValidationError
 from django.db.models import Model, Q
 from django.db.models.lookups import Contains
+from django.utils.translation import gettext
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
@@ -94,13 +95,13 @@ class Columns:
             if pks:
                 report.erased[label] = len(pks)
             if unknown := by_owner[_Owner.UNKNOWN]:
-                report.not_reached[label] = (
-                    f"{len(unknown):,} values in rows with this id are not encrypted with a key of"
+                report.not_reached[label] = gettext(
+                    "%(count)s values in rows with this id are not encrypted with a key of"
                     " any tenant's person, so they may belong to another tenant. Save those rows"
                     " again while their tenant is active."
-                )
+                ) % {"count": f"{len(unknown):,}"}
             if has_hidden_rows(field.model, person.using):
-                report.not_reached[field.model._meta.label] = (
+                report.not_reached[field.model._meta.label] = gettext(
                     "Row-level security may hide rows. Their blind index tags stay until"
                     " outbox_reencrypt runs as a user who sees them."
                 )

@@ -1,4 +1,4 @@
-"""Erase and export one person's messages in the outbox, and send the erasure event.
+"""Erase and export one person's messages and stored dead letters, and send the erasure event.
 
 Fields that are encrypted with the person's key need no change. An erasure clears the index tag of
 their messages, and replaces the fields that are encrypted with a topic's key.
@@ -10,14 +10,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from copy import deepcopy
-from typing import Any
+from typing import Any, TypeVar
 from uuid import UUID
 
 from django.apps import apps
 from django.conf import settings
-from django.db.models import Q, TextField
+from django.db.models import Model, Q, QuerySet, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains, IContains
+from django.utils.functional import Promise
+from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.consumers.failures import forget_tracebacks
@@ -39,7 +41,7 @@ from django_outbox.encryption.locations import has_table, is_configured
 from django_outbox.encryption.rotation import Census, Step, Task, register_source
 from django_outbox.encryption.subject_columns import may_be_of_other_tenant
 from django_outbox.encryption.subjects import Subject, topic_subjects
-from django_outbox.event_types.registry import event_type, latest_version
+from django_outbox.event_types.registry import all_event_types, event_type, latest_version
 from django_outbox.event_types.schemas import member_at
 from django_outbox.event_types.sealing import (
     is_foreign,
@@ -48,50 +50,76 @@ from django_outbox.event_types.sealing import (
     personal_members,
     sealed_members,
 )
-from django_outbox.models import OutboxMessage
+from django_outbox.event_types.sensitive_fields import Member
+from django_outbox.messages import read_json
+from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLetter
+from django_outbox.operations.dead_letter_events import StoredEvent, stored_events
 from django_outbox.operations.story import as_received
 from django_outbox.producer import enqueue
 from django_outbox.tenants import TENANT_HEADER
 from django_outbox.validation import byte_length, write_json
 
 _LABEL = "django_outbox.OutboxMessage"
+_DEAD_LETTERS = "django_outbox.StoredDeadLetter"
 _CHUNK = 200
-_UNREACHED = {
-    "events without a subject": "Personal fields of event types that name no subject stay readable.",
-    "events under a topic key": 'Events with encrypt_with="topic", and events from before their'
-    " subject was declared, stay readable with the topic's key in brokers, their dead letters,"
-    " archives and backups.",
-    "other services": "Consumers and webhook endpoints keep what they have received.",
-    "headers and ids": "Headers, aggregate ids, correlation ids and message keys are in plaintext.",
-    "mail": "E-mails stay in the outbox until they are pruned, and dead ones"
-    " until they are discarded.",
-    "incoming webhooks": "Their bodies stay in the outbox until they are pruned or discarded.",
-    "tasks": "The arguments and results of Celery tasks and Django tasks stay in the outbox, in"
-    " brokers and in result stores until they are deleted there.",
-    "stored dead letters": "Dead letters that were moved to the table keep the broker's bytes until"
-    " they are requeued, discarded or pruned. Only fields under the person's key become unreadable.",
-    "stored errors": "Error texts of messages, deliveries, dead letters and tasks may quote values."
-    " Tracebacks are deleted only for the person's messages in this outbox. The others stay until"
-    " they are pruned, even if they are encrypted.",
-    "stored responses": "Stored HTTP responses and the outcomes of once_outside() stay until they"
-    " are pruned, even if they are encrypted.",
+_Row = TypeVar("_Row", OutboxMessage, StoredDeadLetter)
+_UNREACHED: dict[str, str | Promise] = {
+    gettext_noop("events without a subject"): gettext_lazy(
+        "Personal fields of event types that name no subject stay readable."
+    ),
+    gettext_noop("events under a topic key"): gettext_lazy(
+        'Events with encrypt_with="topic", and events from before their'
+        " subject was declared, stay readable with the topic's key in brokers, their dead-letter queues,"
+        " archives and backups."
+    ),
+    gettext_noop("other services"): gettext_lazy(
+        "Consumers and webhook endpoints keep what they have received."
+    ),
+    gettext_noop("headers and ids"): gettext_lazy(
+        "Headers, aggregate ids, correlation ids and message keys are in plaintext."
+    ),
+    gettext_noop("mail"): gettext_lazy(
+        "E-mails stay in the outbox until they are pruned, and dead ones until they are discarded."
+    ),
+    gettext_noop("incoming webhooks"): gettext_lazy(
+        "Their bodies stay in the outbox until they are pruned or discarded."
+    ),
+    gettext_noop("tasks"): gettext_lazy(
+        "The arguments and results of Celery tasks and Django tasks stay in the outbox, in"
+        " brokers and in result stores until they are deleted there."
+    ),
+    gettext_noop("unreadable dead letters"): gettext_lazy(
+        "A dead letter in the table is not searched if it is no valid event,"
+        " if it cannot be decrypted, or if its queue is no longer in the settings."
+    ),
+    gettext_noop("stored errors"): gettext_lazy(
+        "Error texts of messages, deliveries, dead letters and tasks may quote values."
+        " Tracebacks are deleted only for the person's messages in this outbox. The others stay until"
+        " they are pruned, even if they are encrypted."
+    ),
+    gettext_noop("stored responses"): gettext_lazy(
+        "Stored HTTP responses and the outcomes of once_outside() stay until they"
+        " are pruned, even if they are encrypted."
+    ),
 }
 
 
 def install() -> None:
-    """Register the outbox's messages with ``erase()`` and ``export_subject()``.
+    """Register the outbox's messages and stored dead letters with ``erase()`` and ``export_subject()``.
 
     This also sets up the erasure event. It is called when the app is ready and event types are
     known.
     """
     erasure.register_place("outbox", Messages())
+    erasure.register_place("dead letters", DeadLetters())
     for name, explanation in _UNREACHED.items():
         erasure.register_unreached(name, explanation)
     if apps.is_installed("django_outbox.webhooks"):
-        explanation = "The start of an endpoint's response is stored with each attempt."
-        erasure.register_unreached("webhook responses", explanation)
+        text = gettext_lazy("The start of an endpoint's response is stored with each attempt.")
+        erasure.register_unreached(gettext_noop("webhook responses"), text)
     if topic_subjects:
         register_source(LeftoverSource())
+        register_source(LeftoverDeadLetters())
     # Parsing caches the settings, which a project without the event may still want to replace.
     given = getattr(settings, "OUTBOX", None)
     if isinstance(given, Mapping) and "ERASURE_TOPIC" in given and not settings_problems():
@@ -149,17 +177,20 @@ def _messages_of(person: Person) -> Iterator[OutboxMessage]:
         has_id = Q(IContains(text, start)) if start.isascii() and start.isalnum() else Q()
         condition |= Q(topic__in=topics) & has_id
     is_shared = may_be_of_other_tenant(OutboxMessage)
-    for message in _scan(using, condition):
-        if person.key_ids & _key_ids(message) or (
-            person.is_current
-            and _subject_of(message) == person.subject
-            and (not is_shared or _tenant_of(message) == person.tenant)
-        ):
+    for message in _scan(OutboxMessage.objects.using(using), condition):
+        if _is_about(person, message, is_shared=is_shared):
             yield message
 
 
-def _scan(using: str, condition: Q) -> Iterator[OutboxMessage]:
-    rows = OutboxMessage.objects.using(using)
+def _is_about(person: Person, message: OutboxMessage, *, is_shared: bool) -> bool:
+    return bool(person.key_ids & _key_ids(message)) or (
+        person.is_current
+        and _subject_of(message) == person.subject
+        and (not is_shared or _tenant_of(message) == person.tenant)
+    )
+
+
+def _scan(rows: QuerySet[_Row], condition: Q) -> Iterator[_Row]:
     # One pass finds the ids, and the payloads are then read a few at a time.
     pks = list(rows.filter(condition).order_by("pk").values_list("pk", flat=True))
     for start in range(0, len(pks), _CHUNK):
@@ -197,24 +228,33 @@ def _scrub(message: OutboxMessage, using: str, *, dry_run: bool) -> bool:
     __traceback_hide__ = True
     rows = OutboxMessage.objects.using(using).filter(pk=message.pk)
     payload = message.payload
-    readable = [
-        member
-        for member in personal_members(message.topic, [payload])
-        if member.pointer and not _is_unreadable(member.value)
-    ]
+    readable = _readable(message)
     if dry_run or not (readable or message.index_tag):
         return bool(readable or message.index_tag)
     changes: dict[str, Any] = {"index_tag": ""}
     if readable:
-        ring, before = keyring(), byte_length(write_json(payload))
-        verify_for_writing(ring, using)
-        for member in readable:
-            place = member.place(message.topic, message.message_id)
-            member.replace(wrap(erased_member(keyring=ring, **place)))
+        before = byte_length(write_json(payload))
+        _mark_erased(message, readable, using)
         size = max(0, message.size + byte_length(write_json(payload)) - before)
         changes |= {"payload": payload, "size": size}
     rows.update(**changes)
     return True
+
+
+def _readable(message: OutboxMessage) -> list[Member]:
+    """Return the personal fields that stay readable after the person's key is destroyed."""
+    __traceback_hide__ = True
+    members = personal_members(message.topic, [message.payload])
+    return [each for each in members if each.pointer and not _is_unreadable(each.value)]
+
+
+def _mark_erased(message: OutboxMessage, members: list[Member], using: str) -> None:
+    __traceback_hide__ = True
+    ring = keyring()
+    verify_for_writing(ring, using)
+    for member in members:
+        place = member.place(message.topic, message.message_id)
+        member.replace(wrap(erased_member(keyring=ring, **place)))
 
 
 def _is_unreadable(value: Any) -> bool:
@@ -229,11 +269,12 @@ class LeftoverSource:
     """
 
     name = "django_outbox.outboxmessage.erased"
+    model: type[Model] = OutboxMessage
 
     def databases(self) -> Iterable[str]:
         """Return the alias of the outbox's database, if the outbox has a table there."""
         home = outbox_alias()
-        return [home] if is_configured(home) and has_table(OutboxMessage, home) else []
+        return [home] if is_configured(home) and has_table(self.model, home) else []
 
     def census(self, using: str) -> Census:
         """Return empty counts, because another ``Source`` counts the keys that payloads use."""
@@ -253,15 +294,19 @@ class LeftoverSource:
         """Erase what is still readable of erased persons in the next batch of messages."""
         rows = OutboxMessage.objects.using(task.using).filter(pk__gt=after or 0).order_by("pk")
         batch = list(rows.filter(topic__in={topic for topic, _ in topic_subjects})[: task.limit])
-        by_tenant: dict[str, list[OutboxMessage]] = defaultdict(list)
-        for message in batch:
-            by_tenant[_tenant_of(message)].append(message)
-        changed = 0
-        for tenant, messages in by_tenant.items():
-            with in_tenant_if_known(tenant) if tenant else nullcontext():
-                leftovers = list(_of_erased(messages))
-            changed += sum(_scrub(each, task.using, dry_run=task.dry_run) for each in leftovers)
+        changed = sum(_scrub(each, task.using, dry_run=task.dry_run) for each in _leftovers(batch))
         return Step(batch[-1].pk if len(batch) == task.limit else None, changed)
+
+
+def _leftovers(batch: Iterable[OutboxMessage]) -> Iterator[OutboxMessage]:
+    """Yield the messages that are about an erased person of their tenant."""
+    by_tenant: dict[str, list[OutboxMessage]] = defaultdict(list)
+    for message in batch:
+        by_tenant[_tenant_of(message)].append(message)
+    for tenant, messages in by_tenant.items():
+        with in_tenant_if_known(tenant) if tenant else nullcontext():
+            leftovers = list(_of_erased(messages))
+        yield from leftovers
 
 
 def _of_erased(messages: list[OutboxMessage]) -> Iterator[OutboxMessage]:
@@ -275,6 +320,123 @@ def _of_erased(messages: list[OutboxMessage]) -> Iterator[OutboxMessage]:
     for message, subject, keys in named:
         if keys & erased_keys or (subject in rows and not rows[subject].wrapped):
             yield message
+
+
+# Dead letters that were moved from a broker to the database.
+
+
+class DeadLetters:
+    """Erases and exports a person's events in the table of dead letters.
+
+    Their content is encrypted as a whole, so each row that may name a person has to be decrypted.
+    """
+
+    def erase(self, person: Person, report: Erasure) -> None:
+        """Replace the personal fields that are not encrypted with the person's key."""
+        __traceback_hide__ = True
+        count, missed = 0, list[int]()
+        for event, message in _dead_letters_of(person, missed):
+            is_changed = _scrub_dead_letter(event, message, missed, dry_run=report.dry_run)
+            count += is_changed or (report.had_key and not _readable(message))
+            if not report.dry_run:
+                forget_tracebacks(event.message)
+        if count:
+            report.erased[_DEAD_LETTERS] = count
+        if missed:
+            report.not_reached[_DEAD_LETTERS] = gettext(
+                "%(count)s dead letters could not be read or rewritten. Restore their key or their"
+                " queue's settings and repeat the erasure, or discard them."
+            ) % {"count": f"{len(missed):,}"}
+
+    def export(self, person: Person) -> dict[str, list[Any]]:
+        """Return the person's dead letters with their fields decrypted."""
+        __traceback_hide__ = True
+        records = [
+            {
+                **_exported(message),
+                "status": event.row.status,
+                "queue": event.row.original_queue,
+                "created_at": event.message.created_at,
+            }
+            for event, message in _dead_letters_of(person, [])
+        ]
+        return {_DEAD_LETTERS: records}
+
+
+class LeftoverDeadLetters(LeftoverSource):
+    """Finishes erasures for the dead letters that reached the table after the erasure."""
+
+    name = "django_outbox.storeddeadletter.erased"
+    model = StoredDeadLetter
+
+    def step(self, task: Task, after: Any) -> Step:
+        """Erase what is still readable of erased persons in the next batch of dead letters."""
+        __traceback_hide__ = True
+        limit = min(task.limit, _CHUNK)
+        rows = StoredDeadLetter.objects.using(task.using).filter(pk__gt=after or 0)
+        batch = list(rows.filter(_may_name_a_person()).order_by("pk")[:limit])
+        events = {event.row.pk: event for event in stored_events(batch, [])}
+        changed = sum(
+            _scrub_dead_letter(events[message.pk], message, [], dry_run=task.dry_run)
+            for message in _leftovers(map(_as_outbox_message, events.values()))
+        )
+        return Step(batch[-1].pk if len(batch) == limit else None, changed)
+
+
+def _may_name_a_person() -> Q:
+    """Exclude only known topics without a subject, because the column can also hold a task's name."""
+    others = {each.topic for each in all_event_types()} - {topic for topic, _ in topic_subjects}
+    return Q(status=DeadLetterStatus.DEAD) & ~Q(topic__in=others)
+
+
+def _dead_letters_of(
+    person: Person, unread: list[int]
+) -> Iterator[tuple[StoredEvent, OutboxMessage]]:
+    __traceback_hide__ = True
+    using = outbox_alias()
+    has_events = any(each.kind == person.subject.kind for each in topic_subjects.values())
+    if not has_events or not has_table(StoredDeadLetter, using):
+        return
+    is_shared = may_be_of_other_tenant(StoredDeadLetter)
+    rows = StoredDeadLetter.objects.using(using).filter(status=DeadLetterStatus.DEAD)
+    for event in stored_events(_scan(rows, _may_name_a_person()), unread):
+        message = _as_outbox_message(event)
+        if _is_about(person, message, is_shared=is_shared):
+            yield event, message
+
+
+def _as_outbox_message(event: StoredEvent) -> OutboxMessage:
+    """Present a dead letter as an unsaved message, so that the same rules apply to both."""
+    __traceback_hide__ = True
+    received = event.message
+    return OutboxMessage(
+        pk=event.row.pk,
+        message_id=received.canonical_event_id,  # The fields are bound to the sender's id.
+        topic=received.topic,
+        schema_version=received.schema_version,
+        headers=dict(received.headers),
+        payload=read_json(received.body),
+    )
+
+
+def _scrub_dead_letter(
+    event: StoredEvent, message: OutboxMessage, missed: list[int], *, dry_run: bool
+) -> bool:
+    """Erase the readable personal fields, and return whether there were any that can be erased.
+
+    If the dead letter cannot be rewritten, its id is appended to ``missed``.
+    """
+    __traceback_hide__ = True
+    readable = _readable(message)
+    if not readable:
+        return False
+    if event.with_payload(message.payload) is None:
+        missed.append(event.row.pk)
+        return False
+    if not dry_run:
+        _mark_erased(message, readable, outbox_alias())
+        event.save(message.payload, outbox_alias())
+    return True
 
 
 # The erasure event.

@@ -1,0 +1,91 @@
+"""Read and rewrite the events in the dead letters that were moved to the database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from django_outbox.consumers.dead_letters import MovableStore, RawLetter
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import Message, read_json
+from django_outbox.models import DeadLetterStatus, StoredDeadLetter
+from django_outbox.operations.dead_letter_content import content_of, raw_in
+from django_outbox.operations.dead_letter_queues import dead_letter_queues
+from django_outbox.operations.dead_letters import read
+from django_outbox.validation import write_json
+
+
+@dataclass(frozen=True, slots=True)
+class StoredEvent:
+    """A stored dead letter and the event in it."""
+
+    row: StoredDeadLetter
+    message: Message
+    raw: RawLetter = field(repr=False)
+    body: bytes = field(repr=False)
+    """The body of the broker's message. It is the payload, or an envelope that contains the payload."""
+
+    def with_payload(self, payload: Any) -> RawLetter | None:
+        """Return the broker's message with another payload, or None if the envelope's format is unknown."""
+        __traceback_hide__ = True
+        try:
+            holder = [read_json(self.body.decode())]
+            if not _replace(holder, read_json(self.message.body), payload):
+                return None
+            body = write_json(holder[0]).encode(errors="backslashreplace")
+        except (ValueError, RecursionError):
+            return None
+        return [(name, body if value == self.body else value) for name, value in self.raw]
+
+    def save(self, payload: Any, using: str) -> None:
+        """Store another payload, unless the dead letter was requeued or discarded meanwhile.
+
+        Check first that ``with_payload()`` can rewrite this dead letter.
+        """
+        __traceback_hide__ = True
+        raw = self.with_payload(payload)
+        assert raw is not None  # noqa: S101 - the caller has checked it
+        content = content_of(raw, self.row.fingerprint)
+        rows = StoredDeadLetter.objects.using(using).filter(status=DeadLetterStatus.DEAD)
+        rows.filter(pk=self.row.pk).update(content=content)
+
+
+def stored_events(rows: Iterable[StoredDeadLetter], unread: list[int]) -> Iterator[StoredEvent]:
+    """Yield the event in each row, and skip the rows that contain something else, such as a task.
+
+    The id of a row is appended to ``unread`` if its content cannot be decrypted, or if its queue is no
+    longer in the settings.
+    """
+    __traceback_hide__ = True
+    stores: dict[str, object] | None = None
+    for row in rows:
+        if stores is None:
+            stores = {queue.key: queue.store for queue in dead_letter_queues().values()}
+        store, raw = stores.get(row.queue), None
+        with suppress(EncryptionError):
+            raw = raw_in(row)
+        if raw is None or not isinstance(store, MovableStore):
+            unread.append(row.pk)
+            continue
+        letter = store.restore(raw)
+        try:
+            message = read(letter)
+            read_json(message.body)
+        except (MalformedMessage, ValueError, RecursionError):
+            continue
+        yield StoredEvent(row, message, raw, letter.body)
+
+
+def _replace(holder: Any, old: Any, new: Any) -> bool:
+    """Replace each value in a JSON object or array that equals ``old``, at any depth."""
+    __traceback_hide__ = True
+    is_found = False
+    for key, value in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
+        if value == old:
+            holder[key], is_found = new, True
+        elif isinstance(value, dict | list):
+            is_found |= _replace(value, old, new)
+    return is_found
