@@ -25,4 +25,5 @@ def test_the_keys_of_the_json_are_those_of_the_stats() -> None:
     source = (ROOT / "django_outbox" / "operations" / "stats.py").read_text(encoding="utf-8")
     body = source.partition("\nclass Stats:")[2].partition("def as_json")[2].partition("\ndef ")[0]
     keys = re.findall(r'^            "(\w+)":', body, re.MULTILINE)
+    keys.append("problems")  # The command adds it.
     assert re.findall(r"^\| `(\w+)` \|", described, re.MULTILINE) == keys
