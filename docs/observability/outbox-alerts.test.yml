@@ -221,3 +221,22 @@ tests:
         exp_samples:
           - { labels: '{job="billing", alertname="OutboxPausedLong"}', value: 1 }
           - { labels: '{job="shop", alertname="OutboxPauseIgnored"}', value: 1 }
+
+  - name: webhooks have no sender, are late, or fail at a customer's endpoint
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="no_webhook_sender", level="error", subject="webhooks"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="shop", code="webhooks_behind", level="warning", subject="webhooks"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="crm", code="webhook_endpoints_failing", level="warning", subject="webhooks"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertname=~"OutboxWebhooks.*", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{job="billing", alertname="OutboxWebhooksNotSent"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxWebhooksBehind", alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{job="shop"}', value: 1 }

@@ -215,6 +215,26 @@ groups:
           description: >-
             It runs an older version or is a Celery worker. Stop or upgrade it.
 
+      - alert: OutboxWebhooksNotSent
+        expr: max by (job, code) (django_outbox_problems{code=~"no_webhook_sender|webhook_endpoints_unreadable"}) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#webhooks-are-not-sent
+          summary: "Webhooks are not being sent ({{ $labels.code }})."
+          description: >-
+            Check that manage.py outbox_webhooks is running, and that it has the current keyring. No events are lost.
+
+      - alert: OutboxWebhooksBehind
+        expr: max by (job) (django_outbox_problems{code="webhooks_behind"}) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#webhooks-are-not-sent
+          summary: Webhooks are late for an endpoint that answers.
+          description: >-
+            Raise the endpoint's concurrency limit, or start another manage.py outbox_webhooks.
+
       - alert: OutboxUnwatched
         # The second line detects a job that reported within the last day and no longer does.
         expr: |

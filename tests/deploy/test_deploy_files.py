@@ -164,6 +164,8 @@ def test_keda_scales_deployments_that_are_here_and_is_told_text() -> None:
 def test_every_command_is_one_of_ours_and_takes_its_options(where: str, words: list[str]) -> None:
     name, *arguments = words
     app = "django_outbox" if name.startswith("outbox_") else "django.core"
+    if name == "outbox_webhooks":
+        app = "django_outbox.webhooks"
     if name == "runserver":
         app = "django.contrib.staticfiles"
     load_command_class(app, name).create_parser("manage.py", name).parse_args(arguments)

@@ -19,6 +19,7 @@ from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
 from django_outbox.operations.extensions import Gauge, StatusExtension
 from django_outbox.operations.stats import Stats
 from django_outbox.times import in_words
+from django_outbox.webhooks.outgoing.flow import flow_row
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import webhook_publishers
 from django_outbox.webhooks.outgoing.results import UNREADABLE
@@ -86,7 +87,8 @@ class WebhookStatus(StatusExtension):
             _age(unserved.values_list("since", flat=True).first(), now),
             _age(min(filter(None, firsts), default=None), now),
         )
-        return replace(stats, extra={**stats.extra, _KEY: figures})
+        flow = (*stats.flow, flow_row(_KEY, database, max(figures.unserved, figures.oldest)))
+        return replace(stats, flow=flow, extra={**stats.extra, _KEY: figures})
 
     def diagnose(self, stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         """Report a missing or slow sender, and the endpoints that get no events."""

@@ -45,6 +45,23 @@ def test_a_missing_or_slow_sender_is_diagnosed(endpoint):
     assert problems() == []
 
 
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_all_endpoints_share_one_row_of_the_flow(endpoint, receiver, client):
+    receiver.answers = {"/failing": 500}
+    endpoint(), endpoint("/other"), endpoint("/failing")
+    place(), send()
+    place(), Relay().drain()
+    Delivery.objects.filter(pk=Delivery.objects.latest("pk").pk).update(status="dead")
+    client.force_login(User.objects.create(is_staff=True, is_superuser=True))
+
+    page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard"))
+
+    [(row, _)] = page.context["flow"]
+    assert (row.kind, row.name) == ("outgoing", "webhooks")
+    assert [each.number for each in (row.backlog, row.retrying, row.dead)] == [2, 1, 1]
+    assert (row.handled_per_minute, row.failed_per_minute) == (2, 1)
+
+
 def test_the_dashboard_links_to_the_endpoints_that_get_nothing(endpoint, receiver, client):
     receiver.answers = {"/gone": 410, "/failing": 500}
     gone, failing, paused, unreadable = map(endpoint, ("/gone", "/failing", "/paused", "/"))
