@@ -1,4 +1,4 @@
-"""The figures, diagnoses and gauges that outgoing webhooks add to the outbox's status."""
+"""The statistics, problems and metrics that outgoing webhooks add to the outbox's status."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from django_outbox.webhooks.outgoing.schedule import FIRST_DUE, Schedule
 _KEY: Final = "webhooks"
 #: For how long a diagnosis reports that an endpoint was disabled automatically.
 _NEWS: Final = timedelta(days=1)
-#: The most endpoints whose oldest delivery is read.
+#: The maximum number of endpoints that are inspected to find the oldest due delivery.
 _INSPECTED: Final = 1000
 _ACTIVE, _DISABLED = Q(state=EndpointState.ACTIVE), Q(state=EndpointState.DISABLED)
 _STATES: Final = {
@@ -50,16 +50,23 @@ _COUNTED: Final = {
 class _Figures:
     endpoints: Mapping[str, int]
     unserved: timedelta
-    """The longest time for which a due endpoint has waited for a sender."""
+    """The longest time for which an endpoint with due deliveries has waited for a sending process.
+    """
     oldest: timedelta
     """How long the oldest due delivery has waited, among endpoints that answer and have no rate limit."""
 
 
 class WebhookStatus(StatusExtension):
-    """Reports on all endpoints together, because there may be thousands."""
+    """Adds outgoing webhooks to the dashboard, the health checks and the metrics.
+
+    It reports totals instead of single endpoints, because there may be thousands.
+    """
 
     def extend(self, stats: Stats, database: str) -> Stats:
-        """Add the figures, if the project sends webhooks."""
+        """Return the statistics with the endpoint counts and waiting times added to ``extra``.
+
+        They are returned unchanged if the project sends no webhooks.
+        """
         if not webhook_publishers() or not has_table(Endpoint, database):
             return stats
         endpoints, now = Endpoint.objects.using(database), read_clock(database)
@@ -91,7 +98,9 @@ class WebhookStatus(StatusExtension):
         return replace(stats, flow=flow, extra={**stats.extra, _KEY: figures})
 
     def diagnose(self, stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-        """Report a missing or slow sender, and the endpoints that get no events."""
+        """Report if no process is sending webhooks, sending is slow, or endpoints are failing or
+        disabled.
+        """
         if (figures := stats.extra.get(_KEY)) is not None:
             yield from _of_senders(figures, limits)
             yield from _of_endpoints(figures.endpoints)
@@ -104,7 +113,9 @@ class WebhookStatus(StatusExtension):
             )
 
     def gauges(self, stats: Stats) -> Iterator[Gauge]:
-        """Yield the number of endpoints in each state, and the two waiting times."""
+        """Yield gauges for the number of endpoints in each state, and for how long webhooks have
+        waited.
+        """
         if (figures := stats.extra.get(_KEY)) is None:
             return
         counts: dict[tuple[str, ...], int] = {
