@@ -276,7 +276,9 @@ class DatabaseSource(Source):
         following = self._take_following() if compat.commit_callbacks(connection) <= 1 else None
         try:
             is_held, is_started = self._store.finish(
-                [each.delivery for each in held], following and following.delivery, after=result
+                [each.delivery for each in held],
+                following.delivery if following else None,
+                after=result,
             )
         except DatabaseError as error:
             if is_void_plan(error):

@@ -362,7 +362,7 @@ def _run(message: Message, run: TaskRun) -> Processed:
         error, failed = raised, failure_of(raised, _alias())
         is_finished = is_about_erased(raised) or _is_given_up(message, failed)
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
-            if run.pk is None:
+            if not run.pk:
                 run = _stored_run(message, _worker_id()) or run
             _note_error(run, raised, failed, is_final=is_finished)
     # Send the signal outside the except block. Otherwise, Django's signal receiver would log the
@@ -497,7 +497,7 @@ def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
     if is_wrapper(message.payload["arguments"]):
         value = _sealed(value, message.topic, message.id, "return_value", _alias())
         text = json.dumps(value)
-    delivery = running_delivery(message) if run.pk is None else None
+    delivery = None if run.pk else running_delivery(message)
     now: Any = DatabaseNow() if delivery is None else timezone.now()
     run.status, run.finished_at, run.return_value = TaskResultStatus.SUCCESSFUL, now, value
     if delivery is None:

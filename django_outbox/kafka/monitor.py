@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, cast
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
@@ -121,7 +121,7 @@ def _lag(client: Consumer, topics: Sequence[str]) -> int | None:
     lag = 0
     for place in client.committed(places, _TIMEOUT):
         # The client's type hints omit that it returns None after a timeout.
-        marks: tuple[int, int] | None = client.get_watermark_offsets(place, _TIMEOUT) or None
+        marks = cast("tuple[int, int] | None", client.get_watermark_offsets(place, _TIMEOUT))
         if marks is None:
             return None
         # The offset is negative if the group has committed none, and it then starts at the first record.

@@ -429,7 +429,7 @@ class ProgressLine:
 
     def looked_through(self, rows: int) -> None:
         """Report the number of rows searched so far."""
-        self._write(f"Looked through {rows:,} rows")
+        self._write(f"Scanned {rows:,} rows")
 
     def _write(self, text: str) -> None:
         if self._is_quiet or monotonic() < self._next:

@@ -25,7 +25,7 @@ from django_outbox.databases.parking import is_parked
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
-from django_outbox.operations import stats as statistics
+from django_outbox.operations import figures
 from django_outbox.operations.figures import Count
 from django_outbox.operations.flow import PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.stats import Stats
@@ -60,7 +60,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
         [_pending(each) for each in own], ("is_due", "was_tried", "is_paused"), "available_at"
     )
     # The index alone answers the count. The causes need the rows, so only the latest are read.
-    dead = _by_destination([_dead(each, statistics.COUNTED + 1) for each in own], (), "id")
+    dead = _by_destination([_dead(each, figures.COUNTED + 1) for each in own], (), "id")
     latest = [_dead(each, _CAUSES, "last_cause") for each in own]
     causes = _by_destination(latest, ("last_cause",), "id")
     # No index lists the blocked deliveries of one destination.
@@ -69,7 +69,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
     is_cut = sum(group.number for groups in blocked.values() for group in groups) >= _BLOCKED
     rows = []
     for pk, kind, name in destinations:
-        is_capped = sum(group.number for group in pending[pk]) > statistics.COUNTED
+        is_capped = sum(group.number for group in pending[pk]) > figures.COUNTED
         due = [group for group in pending[pk] if group.key[1]]
         waiting = [*(group for group in due if not group.key[2]), *blocked[pk]]
         waiting += [group for group in pending[pk] if group.key[3]]
@@ -83,7 +83,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
                 backlog=_count(waiting, is_capped or (is_cut and bool(pending[pk] or dead[pk]))),
                 oldest=_age(due, stats.taken_at, alias),
                 retrying=_count(retrying, is_capped),
-                dead=_count(dead[pk], dead_number > statistics.COUNTED),
+                dead=_count(dead[pk], dead_number > figures.COUNTED),
                 dead_cause=causes[pk][0].key[1] if causes[pk] else "",
                 attached=len(stats.relays_alive) if kind == PUBLISHER else None,
             )
@@ -105,7 +105,7 @@ def _pending(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
         is_paused=flag(is_parked()),
     )
     columns = ("destination_id", "available_at", "is_due", "was_tried", "is_paused")
-    first: QuerySet[Any, Any] = rows.values(*columns)[: statistics.COUNTED + 1]
+    first: QuerySet[Any, Any] = rows.values(*columns)[: figures.COUNTED + 1]
     return first
 
 

@@ -70,10 +70,9 @@ class Worker:
     ) -> None:
         """Create a worker. Nothing is connected until ``run()`` is called.
 
-        Args:
-            source: Where the messages come from.
-            consumers: The consumers to run. The default is all that are declared.
-            on_turn: Called between messages and regularly while idle, for example for a liveness probe.
+        :param source: Where the messages come from.
+        :param consumers: The consumers to run. The default is all that are declared.
+        :param on_turn: Called between messages and regularly while idle, for example for a liveness probe.
         """
         self.source = source
         self.consumers = tuple(all_consumers() if consumers is None else consumers)
@@ -108,17 +107,12 @@ class Worker:
     ) -> int:
         """Handle messages until one of the conditions is met, then close the source.
 
-        Args:
-            stop: When it is set, the worker finishes and settles the current message and returns.
-            max_messages: Return after this many messages. Failed attempts and duplicates count.
-            until_empty: Return when no message is due. Retries that are not due yet are left for later.
-
-        Returns:
-            The number of messages, counted as for ``max_messages``.
-
-        Raises:
-            SourceMisconfigured: The source cannot work.
-            SourceUnavailable: Only with ``until_empty``, which does not wait for the end of an outage.
+        :param stop: When it is set, the worker finishes and settles the current message and returns.
+        :param max_messages: Return after this many messages. Failed attempts and duplicates count.
+        :param until_empty: Return when no message is due. Retries that are not due yet are left for later.
+        :returns: The number of messages, counted as for ``max_messages``.
+        :raises SourceMisconfigured: The source cannot work.
+        :raises SourceUnavailable: Only with ``until_empty``, which does not wait for the end of an outage.
         """
         self._stop, self._until_empty = stop or _NeverStop(), until_empty
         self._count, self._max_messages = 0, inf if max_messages is None else max_messages

@@ -305,7 +305,7 @@ def _page(queue: str, letter: DeadLetter) -> Iterator[str]:
     """Yield lines with the details of one dead letter. Personal data is masked."""
     yield f"{letter.id}  {letter.topic}"
     yield f"  in        {queue}"
-    yield f"  given up  {_age(letter.given_up_at)}" + (
+    yield f"  died      {_age(letter.given_up_at)}" + (
         f", by {letter.queue}" if letter.queue else ""
     )
     yield f"  because   {letter.reason}"
