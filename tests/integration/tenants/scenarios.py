@@ -358,7 +358,7 @@ def dead_letters():
             with tenant(name):
                 stored = set(StoredDeadLetter.objects.values_list("message_id", flat=True))
                 assert stored == (set(ids.values()) if is_shared else {ids[name]})
-        with tenant(None if is_shared else "beta"):
+        with tenant("beta"):
             call_id = scoped_id(ids["beta"], "beta")
             ExternalCall.objects.create(consumer="notes", message_id=call_id, state="unknown")
             run("outbox_calls", "--consumer", "notes", "--no-effect", "--requeue")
