@@ -20,7 +20,6 @@ from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin
 
 from django_outbox.encryption.subjects import Erased
 from django_outbox.event_types.adapters import UnreadablePayload, part_reader
-from django_outbox.event_types.sealing import erased_members
 
 #: Wrappers whose first argument is the real type. They may come from ``typing_extensions``.
 _QUALIFIERS = frozenset({"Annotated", "Required", "NotRequired", "ReadOnly", "Final"})
@@ -53,7 +52,7 @@ class _Builder:
         __traceback_hide__ = True
         if isinstance(value, Erased):
             return value
-        if not any(erased_members(value)):
+        if not _contains_erased(value):
             return self._read(declared, json.dumps(value))
         declared = _bare(declared)
         kind, arguments = get_origin(declared) or declared, get_args(declared)
@@ -103,6 +102,14 @@ class _Builder:
             elif each.name not in getattr(kind, "__optional_keys__", ()):
                 raise UnreadablePayload(each.written)
         return _assembled(kind, values)
+
+
+def _contains_erased(value: Any) -> bool:
+    # This avoids the module sealing, which needs the models. Event types may be declared before those are loaded.
+    __traceback_hide__ = True
+    if isinstance(value, dict | list):
+        return any(map(_contains_erased, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, Erased)
 
 
 def _bare(declared: Any) -> Any:

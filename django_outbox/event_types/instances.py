@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from django_outbox.encryption.jwe import WRAPPER
 from django_outbox.event_types.adapters import UnreadablePayload, instance_reader
 from django_outbox.event_types.erased_instances import instance_with_erased
-from django_outbox.event_types.reading import ErasedMessage
+from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import EventType, event_types_of
 from django_outbox.event_types.schemas import escape_step
 from django_outbox.event_types.sealed_member import SealedMember

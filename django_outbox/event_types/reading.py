@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from copy import deepcopy
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from functools import cached_property
 from typing import Any
 
@@ -24,6 +24,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.jwe import WRAPPER, member_subject_key, wrap
 from django_outbox.encryption.subjects import Erased
+from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import (
     EventType,
     NoUpcaster,
@@ -31,7 +32,7 @@ from django_outbox.event_types.registry import (
     latest_version,
     upcast,
 )
-from django_outbox.event_types.schemas import Violation, member_at, unescape_step
+from django_outbox.event_types.schemas import Violation
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sealing import (
     erased_members,
@@ -148,28 +149,6 @@ class PartlySealedMessage(Message):
         payload = read_json(self.body)
         for member in sealed_members(payload):
             member.replace(SealedMember(member.value[WRAPPER], self.topic, self.source))
-        return payload
-
-
-@dataclass(frozen=True, kw_only=True, repr=False)
-class ErasedMessage(Message):
-    """A received message about an erased person.
-
-    Its personal fields are ``null`` in ``body``, and ``Erased`` in ``payload``.
-    """
-
-    erased: tuple[str, ...]
-    """The JSON pointers of the erased fields."""
-
-    @cached_property
-    def payload(self) -> Any:
-        """The payload, with ``Erased`` in place of each personal field."""
-        payload = read_json(self.body)
-        for pointer in self.erased:
-            parent, _, step = pointer.rpartition("/")
-            container = member_at(payload, parent)
-            key = int(step) if isinstance(container, list) else unescape_step(step)
-            container[key] = Erased(is_from_message=True)
         return payload
 
 

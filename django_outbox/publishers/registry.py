@@ -16,11 +16,10 @@ from django.utils.module_loading import import_string
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.base import Bounded, Publisher
-from django_outbox.transports import Receivable
 
 if TYPE_CHECKING:
     from django_outbox.publishers.broker import Broker
-    from django_outbox.transports import Source, Worker
+    from django_outbox.transports import Receivable, Source, Worker
 
 _publishers: dict[str, Publisher] = {}
 _lock = threading.Lock()
