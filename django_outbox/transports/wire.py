@@ -26,6 +26,7 @@ def encode(message: Message) -> tuple[dict[str, HeaderValue], bytes]:
 
 def decode(headers: Mapping[str, Any], body: bytes, *, attempt: int = 1) -> Message:
     """Return the message that ``encode()``, or another producer of CloudEvents, has written.
+
     :raises MalformedMessage: It is not a CloudEvent with JSON data, or it exceeds ``MAX_MESSAGE_BYTES``.
     """
     refuse_too_large(body)

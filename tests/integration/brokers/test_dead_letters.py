@@ -244,7 +244,7 @@ def test_one_letter_is_shown_with_its_personal_members_masked(plant):
     assert "because   ValueError" in text
     assert '"number": 17' in text
     assert "Erika" not in text
-    assert text.count("given up") == 1
+    assert text.count("  died  ") == 1
 
 
 def test_the_arguments_of_a_django_task_are_not_shown(plant):
