@@ -183,16 +183,20 @@ class MariaDBServer(_Server):
         address = {"host": "127.0.0.1", "port": self.port, "user": "root", "database": "test"}
         return pymysql.connect(**address, autocommit=True, ssl_disabled=True)
 
+    def _folders(self):
+        # A starting server deletes all temporary tables in its tmpdir, even those of other servers.
+        return [f"--datadir={self._data}", f"--tmpdir={self._folder}"]
+
     def _install_command(self):
         options = ["--auth-root-authentication-method=normal", "--innodb-log-file-size=16M"]
         program = self._program("mariadb-install-db")
-        return [program, "--no-defaults", f"--datadir={self._data}", *options]
+        return [program, "--no-defaults", *self._folders(), *options]
 
     def _command(self):
         return [
             self._program(self.program),
             "--no-defaults",
-            f"--datadir={self._data}",
+            *self._folders(),
             f"--socket={self._folder / 'socket'}",
             f"--port={self.port}",
             "--bind-address=127.0.0.1",
