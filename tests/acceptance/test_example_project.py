@@ -79,7 +79,7 @@ from django_outbox import webhooks
 from example_project.billing.demo import draft
 from example_project.billing.services import issue_invoice
 from tests.support.threads import wait_until
-from tests.support.webhooks import Receiver
+from tests.support.webhook_receiver import Receiver
 
 with closing(Receiver()) as receiver:
     invoice = draft()

@@ -21,6 +21,7 @@ from tests.testapp.models import Invoice, LedgerEntry
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PYTHON = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+COMMAND = r"""manage\.py (outbox_\w+(?:'[^'\n]*'|"[^"\n]*"|(?!\. )[^`\n|&#)>])*)"""
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
@@ -30,7 +31,7 @@ def shown_commands() -> Iterator[tuple[str, str]]:
     The example project's own command, outbox_demo, is run by the acceptance tests.
     """
     for page in PAGES:
-        for found in re.findall(r"manage\.py (outbox_\w+[^`\n|&#)>]*)", page.read_text("utf-8")):
+        for found in re.findall(COMMAND, page.read_text("utf-8")):
             if not found.startswith("outbox_demo"):
                 yield page.relative_to(ROOT).as_posix(), found.strip().rstrip(".,;")
 
