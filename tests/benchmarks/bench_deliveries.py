@@ -3,6 +3,7 @@
     python -m tests.benchmarks.bench_deliveries [--only tasks batches latency claim memory] [--rounds 3]
 
 - ``tasks``: Django tasks per second in one process, through deliveries and through the local publisher.
+  ``no queue`` only calls the task in a transaction, which is the limit for a worker that commits each task.
 - ``batches``: a consumer with batches of 100 over one that takes each message alone, including the fan-out.
 - ``latency``: from the return of COMMIT to the start of an idle handler, through the database and through
   RabbitMQ. Each has a relay and a consumer process; ``together`` is ``outbox_consume --relay``.
@@ -108,6 +109,11 @@ def tasks(options):
             for number in range(1500):
                 insert.enqueue(number)
         found[way] = rate(1500, outbox, "tasks", *arguments)
+    began = time.perf_counter()
+    for number in range(1500):
+        with transaction.atomic():
+            insert.call(number)
+    found["no queue"] = 1500 / (time.perf_counter() - began)
     return found, "per second"
 
 
