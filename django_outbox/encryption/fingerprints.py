@@ -144,9 +144,11 @@ def key_problem(
 
 
 def keys_are_missing(rings: Iterable[Keyring], using: str) -> bool:
-    """Return whether a key recorded in this database is missing from its keyring or was replaced.
+    """Return whether a key recorded in this database is missing from its keyring, is unusable there
+    (disabled or destroyed), or was replaced.
 
-    Destroyed keys do not count, because ``outbox_keys destroy`` verified that no value uses them.
+    A key that the database records as destroyed counts only if it was replaced, because
+    ``outbox_keys destroy`` verified that no value uses it.
     """
     try:
         known = known_fingerprints(using)

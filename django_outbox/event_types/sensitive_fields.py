@@ -210,10 +210,12 @@ class SensitiveFields:
     # These methods treat the schema as a graph in which each JSON object is a node.
 
     def position(self, described: list[Any]) -> _PayloadPosition:
-        """Return the object that combines these subschemas, which all describe the same value.
+        """Return the ``_PayloadPosition`` for the subschemas that describe one value in a payload.
 
-        The objects are cached because every ``enqueue()`` walks a payload. Fields that have the
-        same subschemas share one object, so the size of the cache depends only on the schema.
+        It tells which ``x-gdpr-…`` annotations apply to that value, and leads to the positions of
+        its fields and items. Positions are cached because every ``enqueue()`` walks a payload.
+        Values with the same subschemas share one, so the size of the cache depends only on the
+        schema.
         """
         key = frozenset(map(id, described))
         found = self._positions.get(key)

@@ -62,9 +62,13 @@ class EmailBackend(BaseEmailBackend):
         self._mailer: str = own.get("alias") or DEFAULT
 
     def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
-        """Store the messages, all or none of them, and return how many were accepted.
+        """Store the messages in the outbox, all or none, and return how many were stored or sent.
 
-        :raises MessageTooLarge: If a message exceeds ``OUTBOX["MAIL"]["MAX_BYTES"]``.
+        Mail from ``mail_admins()`` is sent immediately instead, and mail without recipients is
+        skipped.
+
+        :raises MessageTooLarge: If a message to be stored exceeds ``OUTBOX["MAIL"]["MAX_BYTES"]``,
+            unless ``fail_silently`` is set.
         :raises ValueError: If a header or an address contains a line break.
         """
         __traceback_hide__ = True

@@ -82,8 +82,11 @@ class Waiting:
             self._pausable.pause(blocked.first.ordering_key)
 
     def resume(self, key: Hashable) -> None:
-        """Let the source fetch messages with this ordering key again, unless the key is still
-        blocked.
+        """Undo the pause that ``block()`` set, so that the worker fetches messages with this
+        ``Incoming.ordering_key`` again.
+
+        Do nothing if a message with this key still waits in ``self.blocked``, or if the message
+        source cannot pause.
         """
         if self._pausable and key not in self.blocked:
             self._pausable.resume(key)
