@@ -12,6 +12,7 @@ from django.db import transaction
 from django.dispatch import Signal
 
 from django_outbox import enqueue, signals
+from django_outbox.causes import Cause
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.delivery import deliver
 from django_outbox.operations.prune import prune
@@ -58,9 +59,8 @@ def test_the_causes_in_the_reference_are_those_of_the_code() -> None:
     listed = set(re.findall(r"^\| `(\w+)` \|", causes, re.M))
     in_code = {"rejected", "failed", "postponed"}  # outcomes that are their own cause
     for path in ("rabbitmq/publisher.py", "publishers/local.py", "relay/policy.py"):
-        in_code |= set(
-            re.findall(r'cause="(\w+)"', (ROOT / "django_outbox" / path).read_text("utf-8"))
-        )
+        source = (ROOT / "django_outbox" / path).read_text("utf-8")
+        in_code |= {Cause[name].value for name in re.findall(r"\bcause=Cause\.(\w+)", source)}
     assert listed == in_code
 
 

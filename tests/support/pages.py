@@ -96,6 +96,9 @@ class Reader:
     def running(self, line: str) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
         """A command at work, with the file of what it prints; ended as by Ctrl-C."""
         log = self.directory / "running.log"
+        # A shell starts background jobs with SIGINT ignored, and the child would inherit that.
+        if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         with log.open("w") as output:
             process = subprocess.Popen(
                 ["bash", "-c", f"exec {line}"],
