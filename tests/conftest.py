@@ -48,6 +48,7 @@ _APPS = {
 
 #: Whole processes that are started and killed, browsers, and projects that are built from nothing.
 _THOROUGH = {"acceptance", "browser", "deploy", "faults"}
+_NEXT_TEST_EMPTIES = pytest.StashKey[bool]()
 
 # How long an example takes says more about the machine than about the code.
 hypothesis.settings.register_profile(
@@ -83,6 +84,25 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("thorough")
         if folder == "debezium":  # .ci/run has a step for it, which installs Debezium
             item.add_marker("deep")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Note whether the next test starts by emptying the same tables, which often takes longer than a test."""
+    item.stash[_NEXT_TEST_EMPTIES] = (
+        nextitem is not None
+        and nextitem.parent is item.parent
+        and _alias_of(nextitem) == _alias_of(item)
+        and not any(mark.name in {"skip", "skipif"} for mark in nextitem.iter_markers())
+    )
+
+
+def _alias_of(item: pytest.Item) -> str | None:
+    """Return the database that the fixture ``database`` gives this test, if it uses the fixture."""
+    if "database" not in getattr(item, "fixturenames", ()):
+        return None
+    params = item.callspec.params if hasattr(item, "callspec") else {}
+    return params.get("database", settings.TEST_DEFAULT_DATABASE)
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
@@ -170,7 +190,8 @@ def database(
             try:
                 # All of them: a test that ends a server's connections ends those of every alias.
                 connections.close_all()
-                empty_tables()
+                if not request.node.stash.get(_NEXT_TEST_EMPTIES, False):
+                    empty_tables()
             finally:
                 point_default_at(settings.TEST_DEFAULT_DATABASE)
 
