@@ -105,7 +105,10 @@ class _Session:
 def _as_commands(sql: str, failures: int) -> tuple[str, str, str]:
     """Return the name of the prepared statement, its PREPARE command and its EXECUTE command.
 
-    The name contains a hash of the SQL, so a name means the same statement in every process.
+    The name contains a hash of the SQL, so different statements get different names. It ends with
+    ``failures``, the number of times that commands have failed while preparing statements on this
+    connection. A failure therefore leads to new names, which cannot clash with a statement that
+    the failed commands may have prepared.
     """
     name = f"django_outbox_{blake2b(sql.encode(), digest_size=8).hexdigest()}_{failures}"
     first, *rest = sql.split("%s")

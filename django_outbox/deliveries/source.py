@@ -261,7 +261,13 @@ class DatabaseSource(Source):
             self._dispatcher.paces[self._claim.consumer.name].record(seconds, messages)
 
     def ack_in_transaction(self, items: Sequence[Incoming], using: str) -> bool:
-        """Mark the deliveries as done in the handler's transaction, if that is in the same database."""
+        """Mark the deliveries as done in the handler's transaction, if that is possible.
+
+        It is not possible if the transaction is in another database, is nested in a test's
+        transaction, or does not use READ COMMITTED. ``ack()`` then marks them later.
+
+        Return False if a delivery's lease was lost, so that the transaction is rolled back.
+        """
         if using != self._database.alias:
             return True
         held: list[_Held] = [each.handle for each in items]

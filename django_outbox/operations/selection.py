@@ -135,7 +135,8 @@ class Selection:
         """Search for up to ``most`` messages, and start no further query after ``seconds``.
 
         If the time runs out before the first match and ``since`` or ``until`` is set, a second
-        search scans only the rows of that period.
+        search scans only the rows of that period, with a time limit of its own. There is no second
+        search if ``after`` or ``before`` already limits the range of ids.
         """
 
         def run(selection: Selection) -> FoundMessages:

@@ -190,7 +190,11 @@ def _bound_queues(planned: Topology, bindings: Sequence[Binding]) -> list[WorkQu
 def _queues_behind(
     exchange: str, bindings: Sequence[Binding], passed: frozenset[str] = frozenset()
 ) -> Iterator[tuple[str, str]]:
-    """Yield (queue, binding key) for each queue the exchange routes to, even indirectly."""
+    """Yield (queue, binding key) for each queue that the exchange routes to.
+
+    This includes queues that are reached through other exchanges. The key is always that of the
+    first binding on the way, which starts at ``exchange``. The keys of later bindings are ignored.
+    """
     for binding in bindings:
         if binding.source != exchange:
             continue

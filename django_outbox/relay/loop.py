@@ -171,8 +171,9 @@ class Relay:
     def drain(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
         """Publish messages until none are due or no broker is reachable, and then return.
 
-        Batches that are in flight are settled first. You can call this method inside the
-        transaction of a ``TestCase``.
+        The method also returns if the publishers only postpone the same messages again, because
+        such messages never run out of attempts. Batches that are in flight are settled before it
+        returns. You can call this method inside the transaction of a ``TestCase``.
 
         :param max_seconds: Stop claiming after this many seconds. The default is no limit.
         :param stop: An object through which another thread or a signal can request a stop.

@@ -267,7 +267,11 @@ class Pausable(Protocol):
         """
 
     def resume(self, key: Hashable) -> None:
-        """Start fetching messages with this ordering key again."""
+        """Undo ``pause()``, and fetch the messages whose ``Incoming.ordering_key`` is ``key`` again.
+
+        The source chooses these keys. Each identifies a group of messages that must be handled in
+        order, such as the messages of one Kafka partition.
+        """
 
 
 @runtime_checkable

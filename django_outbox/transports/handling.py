@@ -441,7 +441,10 @@ def _takes_lists(consumers: tuple[Consumer, ...]) -> bool:
 
 
 def _unreachable_database(consumer: Consumer, dispositions: Sequence[Disposition]) -> str:
-    """Return the alias of the consumer's database if the messages failed because it is down."""
+    """Return the alias of the consumer's database if the messages failed because it is down.
+
+    Otherwise, return an empty string.
+    """
     if any(isinstance(each, Postpone) and each.is_outage for each in dispositions):
         alias = inbox_alias(consumer)
         return "" if database_answers(alias) else alias

@@ -123,7 +123,7 @@ class InMemorySource(Source):
         self._paused.add(key)
 
     def resume(self, key: Hashable) -> None:
-        """Start fetching messages with this ordering key again."""
+        """Undo ``pause()``, and fetch the messages whose ``Incoming.ordering_key`` is ``key`` again."""
         self._paused.discard(key)
 
     def close(self) -> None:

@@ -40,7 +40,8 @@ def post_webhook(
     :param timestamp: The signed time in Unix seconds. The default is now.
     :param headers: More headers for the request.
     :returns: The response.
-    :raises ValueError: If the path does not lead to a webhook view, or there is no secret to sign with.
+    :raises Resolver404: If the path matches no URL pattern.
+    :raises ValueError: If the path leads to a view that is not a webhook view, or there is no secret to sign with.
     """
     name = getattr(resolve(urlsplit(str(path)).path).func, "webhook_sender", None)
     if name is None:

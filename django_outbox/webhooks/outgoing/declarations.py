@@ -36,10 +36,13 @@ def webhook_event(*, owner: str | Owner) -> Callable[[Definition], Definition]:
     Write it above ``@event_type``. Each version of a topic has to opt in by itself.
 
     :param owner: The JSON pointer of the field that names the event's owner, such as ``"/account_id"``. The
-        event reaches only that owner's endpoints. The field must hold a string, a UUID or an integer, and cannot
-        be a personal field. With ``TENANT``, the owner is the tenant that was active at ``enqueue()``.
+        event reaches only that owner's endpoints. The field cannot be a personal field. Its value must be a
+        non-empty string, a UUID or an integer. The decorator does not check the field's type, and an event with
+        any other value reaches no endpoint. With ``TENANT``, the owner is the tenant that was active at
+        ``enqueue()``.
     :returns: A decorator that returns the class unchanged.
-    :raises InvalidEventType: If ``owner`` does not point to such a field.
+    :raises InvalidEventType: If ``owner`` points to a personal field or to no field of the schema, or if the
+        event type's topic is one for Celery tasks or Django tasks.
     :raises TypeError: If the class is not registered with ``@event_type``.
     """
 

@@ -181,7 +181,12 @@ class Schedule:
             self._destinations.filter(pk__in=ids).update(not_before=_after(wait))
 
     def _next_due(self, ids: Collection[int]) -> dict[datetime | None, list[int]]:
-        """Group the endpoints by their next due time. One that has more to do goes to the back of the queue."""
+        """Return the ids of the endpoints, grouped by the time at which a sender should next work on them.
+
+        The time is None for an endpoint that has no work left. An endpoint whose deliveries are already due gets
+        the current time. Senders take the endpoint with the earliest time first, so other endpoints that are
+        waiting are served before that endpoint is served again.
+        """
         columns = ("pk", "state", FIRST_DUE, _MAY_UNBLOCK, DatabaseNow())
         grouped = defaultdict(list)
         for pk, state, first, may_unblock, now in self._endpoints.filter(pk__in=ids).values_list(
