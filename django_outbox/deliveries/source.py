@@ -32,6 +32,7 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
+from django_outbox.transports.turns import Turns
 
 __all__ = ["DatabaseSource", "running_delivery", "write_with_settle"]
 
@@ -109,16 +110,21 @@ class DatabaseSource(Source):
     )
 
     def __init__(
-        self, dispatcher: Dispatcher, *, skipping: Callable[[], Collection[str]] = frozenset
+        self,
+        dispatcher: Dispatcher,
+        *,
+        skipping: Callable[[], Collection[str]] = frozenset,
+        turns: Turns | None = None,
     ) -> None:
         """Create a source. Whoever created the dispatcher must close it.
 
         :param dispatcher: Claims the deliveries. The sources of several threads can share one.
         :param skipping: Returns the names of the consumers whose deliveries must not be fetched now.
+        :param turns: Shared by all sources of the process, if there are several.
         """
         self._dispatcher, self._store = dispatcher, dispatcher.store
         self._database = dispatcher.store.database
-        self._skipping = skipping
+        self._skipping, self._turns = skipping, turns
         self.name = f"the database {self._database.alias!r}"
         settings = outbox_settings()
         self._lease = settings.lease.total_seconds()
@@ -158,7 +164,7 @@ class DatabaseSource(Source):
 
         The dispatcher chooses the consumer, so that all consumers get a fair share of the time.
         """
-        self._end_suspect_turn()
+        self._end_turns()
         skip = self._skipping()
         if len(skip) == len(self._dispatcher.consumers):
             self._closing.wait(timeout)
@@ -227,6 +233,8 @@ class DatabaseSource(Source):
         A delivery is skipped if the previous handler's transaction has already marked it.
         """
         held: list[_Held] = [each.handle for each in items]
+        if self._turns:
+            self._turns.end()
         if items[0].crashed and not self._has_suspect_turn:
             self._has_suspect_turn = self._dispatcher.suspect_turn.acquire(timeout=self._lease)
         now = monotonic()
@@ -239,9 +247,18 @@ class DatabaseSource(Source):
             new = [each for each in held if each.state in (_State.CLAIMED, _State.STARTING)]
             for each in new:
                 each.state, each.needs_undo = _State.STARTING, True
+        is_counted = True
+        if self._turns and claim and any(each.state is not _State.LOST for each in held):
+            # A crash in the last attempt counts only if no other handler could have caused it.
+            is_last = items[0].failures + 1 >= retry_policy(claim.consumer).max_attempts
+            is_counted = not is_last or items[0].crashed
+            self._called = now  # The lease is extended during the wait.
+            self._turns.begin(claim.consumer.name, alone=is_last and items[0].crashed)
+            now = monotonic()
         if new:
             with self._errors_as_outages():
-                started = self._store.start_unlocked([each.delivery for each in new])
+                deliveries = [each.delivery for each in new]
+                started = self._store.start_unlocked(deliveries, is_counted=is_counted)
             with self._lock:
                 self._lose([each for each in new if each.delivery.id not in started])
         self._called = now
@@ -370,7 +387,7 @@ class DatabaseSource(Source):
         The source can be used again afterwards.
         """
         _running.set(None)
-        self._end_suspect_turn()
+        self._end_turns()
         self._database.prepare_inbox(is_on=False)
         self._closing.set()
         if self._keeper is not None:
@@ -381,6 +398,11 @@ class DatabaseSource(Source):
         with suppress(SourceUnavailable), self._errors_as_outages():
             self._release_lost()
         self._to_release.clear()  # Their leases run out.
+
+    def _end_turns(self) -> None:
+        self._end_suspect_turn()
+        if self._turns:
+            self._turns.end()
 
     def _end_suspect_turn(self) -> None:
         if self._has_suspect_turn:

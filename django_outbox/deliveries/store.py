@@ -404,14 +404,18 @@ class DeliveryStore(ABC):
         )
         return count == len(deliveries)
 
-    def start_unlocked(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
+    def start_unlocked(
+        self, deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True
+    ) -> set[int]:
         """Mark the deliveries as started, except those that another transaction has locked.
 
-        Return the ids of the deliveries that were marked.
+        Return the ids of the deliveries that were marked. Without ``is_counted``, the attempt is
+        counted only when it has a result.
 
         A transaction that cancels a delivery, or relies on it for a ``Unique`` key, locks it until it ends.
         """
-        return self._change_unlocked(START, deliveries, attempt_of(deliveries))
+        attempt = attempt_of(deliveries) if is_counted else None
+        return self._change_unlocked(START, deliveries, attempt)
 
     def finish(
         self,

@@ -257,8 +257,10 @@ class PostgreSQLStore(DeliveryStore):
         [(count,)] = self.database.retrying(lambda: self._run([statement], params))
         return bool(count == len(deliveries))
 
-    def start_unlocked(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
-        statement, params = self._sql(_START_UNLOCKED), _fenced(deliveries)
+    def start_unlocked(
+        self, deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True
+    ) -> set[int]:
+        statement, params = self._sql(_START_UNLOCKED), _fenced(deliveries, is_counted=is_counted)
         rows = self.database.retrying(lambda: self._run([statement], params))
         return {row_id for (row_id,) in rows}
 
@@ -365,10 +367,10 @@ def _array(ids: Collection[int]) -> str:
     return f"{{{','.join(map(str, ids))}}}"
 
 
-def _fenced(deliveries: Sequence[ClaimedDelivery]) -> list[Any]:
+def _fenced(deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True) -> list[Any]:
     """Return the parameters for the ``START`` and ``FINISH`` statements.
 
     They are the attempt number, the deliveries' ids and their lease token.
     """
     ids = _array([each.id for each in deliveries])
-    return [attempt_of(deliveries), ids, deliveries[0].token.hex]
+    return [attempt_of(deliveries) if is_counted else None, ids, deliveries[0].token.hex]

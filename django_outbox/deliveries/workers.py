@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from django.db import Error as DatabaseError
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import serving
 from django_outbox.deliveries.dispatch import Dispatcher
@@ -17,6 +18,7 @@ from django_outbox.deliveries.runners import in_parallel
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.transports import Worker
+from django_outbox.transports.turns import Turns
 
 if TYPE_CHECKING:
     from django_outbox.relay.process import Stop
@@ -116,13 +118,20 @@ class DeliveryWorkers(Workers):
         """
         self._alias = alias
         self._dispatcher = Dispatcher(store_for(alias), consumers, task_queues)
-        self._sources = [DatabaseSource(self._dispatcher) for _ in range(concurrency)]
+        turns = Turns() if concurrency > 1 else None
+        self._sources = [DatabaseSource(self._dispatcher, turns=turns) for _ in range(concurrency)]
         workers = [Worker(each, consumers, on_turn=on_turn) for each in self._sources]
         super().__init__(workers, max_messages)
         self._spare: list[Worker] = []
         if concurrency > 1 and len(consumers) > 1:
-            source = DatabaseSource(self._dispatcher, skipping=self._not_for_spare)
+            source = DatabaseSource(self._dispatcher, skipping=self._not_for_spare, turns=turns)
             self._spare.append(Worker(source, consumers))
+
+    @property
+    def is_hung(self) -> bool:
+        """Return whether a handler has been running for longer than ``CONSUMER_TIMEOUT``."""
+        timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
+        return any((call := each.busy_with) and call[1] > timeout for each in self._sources)
 
     def store_consumers(self) -> None:
         """Save the consumers' names and topic patterns, so that a relay creates deliveries for

@@ -57,6 +57,7 @@ from django_outbox.transports.base import (
     Timed,
     Transactional,
 )
+from django_outbox.transports.turns import Turns
 
 logger = logging.getLogger("django_outbox.consumers")
 
@@ -164,6 +165,8 @@ class Handlers:
         self._queue_names = {name: queue.name for name, queue in source.queues.items()}
         self.activity = Activity(source.transport or type(source).__name__, self._subscriptions())
         """The counts that the process's heartbeat reports."""
+        self.turns: Turns | None = None
+        """Shared with the other threads of the process, unless the source waits for its turns itself."""
 
     def _subscriptions(self) -> Iterator[tuple[str, str]]:
         """Yield the (queue, consumer) pairs of names that this worker reports in its heartbeats.
@@ -227,8 +230,16 @@ class Handlers:
         if unfinished := record.unfinished(received.max_attempts):
             return [_without_running(received, *unfinished)]
         self._source.flush()
-        with record.recorded(received.message.attempt):
-            return self.run([received])
+        attempt = received.message.attempt
+        # A crash in the last attempt dead-letters the message, so no other handler may cause one.
+        is_last = any(attempt >= retry_policy(each).max_attempts for each in received.consumers)
+        with self._turn(received, alone=is_last), record.recorded(attempt):
+            return self._run([received])
+
+    def _turn(self, received: Received, *, alone: bool) -> AbstractContextManager[None]:
+        if self.turns is None:
+            return _NO_HOOK
+        return self.turns.taking(received.consumers[0].name, alone=alone)
 
     def run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
         """Run the consumers on the messages, and return a (message, decision) pair for each, in
@@ -238,6 +249,10 @@ class Handlers:
         database is down, wait for it and try again. The result is empty if the worker is stopped
         during that wait, or if the source has taken a message back.
         """
+        with self._turn(batch[0], alone=False):
+            return self._run(batch)
+
+    def _run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
         if self._leased:
             self._leased.start([each.item for each in batch])
         batch = [each for each in batch if not self._source.is_lost(each.item)]

@@ -37,6 +37,7 @@ from django_outbox.transports.handling import (
     log_dead_letter,
 )
 from django_outbox.transports.pausing import SourcePauses
+from django_outbox.transports.turns import Turns
 from django_outbox.transports.waiting import Blocked, Waiting
 
 logger = logging.getLogger("django_outbox.consumers")
@@ -456,6 +457,13 @@ class Worker:
                 return True
             if left <= _IDLE:
                 return False
+
+
+def share_process(workers: Sequence[Worker]) -> None:
+    """Prepare workers for running in the threads of one process, where a crash interrupts them all."""
+    turns = Turns() if len(workers) > 1 else None
+    for worker in workers:
+        worker._handlers.turns = turns
 
 
 def _seconds_until(time: datetime | None) -> float:

@@ -46,6 +46,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail
+from django_outbox.transports.worker import share_process
 
 
 class Command(ProcessCommand):
@@ -202,6 +203,7 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
             f"To run consumers without a broker, add a publisher with the backend {DATABASE_PUBLISHER!r} to"
             f" OUTBOX['PUBLISHERS']. To receive from a broker, pass --queue. {error}"
         ) from error
+    share_process(workers)
     return Workers(workers, options["max_messages"])
 
 

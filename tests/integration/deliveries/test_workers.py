@@ -23,7 +23,16 @@ from django_outbox.models import Delivery, ProcessedMessage
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE, point_default_at
 from tests.support.children import Child
-from tests.support.deliveries import SETTINGS, book, booked, consume, running, send, states
+from tests.support.deliveries import (
+    SETTINGS,
+    book,
+    booked,
+    consume,
+    make_due,
+    running,
+    send,
+    states,
+)
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
 
@@ -283,6 +292,48 @@ def test_a_handler_that_kills_its_process_uses_up_only_its_own_attempts(batch, c
     assert booked() == [1, 3, 4]
     consume()
     assert states() == [("done", 1), ("dead", 2), ("done", 1), ("done", 1)]
+
+
+@on_servers
+def test_a_crash_in_another_thread_does_not_use_up_a_last_attempt():
+    """A crash would leave the rows as the handlers see them."""
+    barrier, seen = threading.Barrier(2, timeout=PATIENCE), []
+
+    @consumer("order.#", name="ledger", max_attempts=1)
+    def handle(message):
+        barrier.wait()
+        seen.append(states())
+        barrier.wait()
+        raise ValueError
+
+    send(1, 2)
+    consume("--concurrency", "2")
+    assert seen == [[("pending", 0)] * 2] * 2
+    assert states() == [("dead", 1)] * 2
+
+
+@on_servers
+def test_the_last_attempt_of_an_interrupted_delivery_runs_alone_and_is_counted():
+    @consumer("order.#", name="ledger", max_attempts=1)
+    def handle(message):
+        if message.payload["n"] == 1:
+            elsewhere(make_due).result()
+            wait_until(lambda: not Delivery.objects.not_leased().exists(), "both are claimed")
+            has_begun.wait(0.2)
+            book(message)
+        else:
+            seen.append((booked(), states()[1]))
+            has_begun.set()
+
+    seen, has_begun = [], threading.Event()
+    send(1, 2)
+    fan_out()
+    later = DatabaseNow() + timedelta(hours=1)
+    second = Delivery.objects.filter(pk=Delivery.objects.latest("id").pk)
+    second.update(is_running=True, available_at=later)
+    with running("--concurrency", "2"):
+        wait_until(lambda: states() == [("done", 1)] * 2, "both are handled")
+    assert seen == [([1], ("pending", 1))]
 
 
 @pytest.mark.parametrize(

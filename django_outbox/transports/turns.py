@@ -1,0 +1,81 @@
+"""Let one handler run while no other handler of the process does, so that a crash has only one suspect."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from time import monotonic
+from typing import Final, NamedTuple
+
+from django_outbox.conf import outbox_settings
+
+#: A handler is considered slow once it has run for this many seconds.
+SLOW_AFTER: Final = 2.0
+#: The seconds after which a waiting thread checks again whether a handler has become slow.
+_CHECK_INTERVAL: Final = 0.25
+
+
+class _Turn(NamedTuple):
+    name: str
+    began: float
+    is_alone: bool
+
+
+class Turns:
+    """Decides when each worker thread of a process may call a handler.
+
+    Normally a thread never waits. But a crash interrupts the handlers of all threads, so an attempt
+    after which a crash would dead-letter the message must run alone. A handler that has exceeded
+    ``CONSUMER_TIMEOUT`` is no longer waited for.
+    """
+
+    def __init__(self) -> None:
+        self._timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
+        self._changed = threading.Condition()
+        self._running: dict[int, _Turn] = {}
+        self._waiting = 0
+        """The number of threads that are waiting to run alone."""
+        self._slow: set[str] = set()
+        """The names whose handlers have been slow while a thread was waiting to run alone."""
+
+    def begin(self, name: str, *, alone: bool) -> None:
+        """End this thread's previous turn, and wait until it may call a handler of the consumer ``name``."""
+        with self._changed:
+            self.end()
+            self._waiting += alone
+            try:
+                while not self._may_begin(name, alone=alone):
+                    self._changed.wait(_CHECK_INTERVAL)
+            finally:
+                self._waiting -= alone
+            if not self._waiting:
+                self._slow.clear()
+            self._running[threading.get_ident()] = _Turn(name, monotonic(), alone)
+
+    def end(self) -> None:
+        """End this thread's turn, if it has one."""
+        with self._changed:
+            if self._running.pop(threading.get_ident(), None):
+                self._changed.notify_all()
+
+    @contextmanager
+    def taking(self, name: str, *, alone: bool) -> Iterator[None]:
+        """Wait for a turn, and end it after the block."""
+        self.begin(name, alone=alone)
+        try:
+            yield
+        finally:
+            self.end()
+
+    def _may_begin(self, name: str, *, alone: bool) -> bool:
+        now = monotonic()
+        turns = [each for each in self._running.values() if now - each.began < self._timeout]
+        if alone or any(each.is_alone for each in turns):
+            return not turns
+        if not self._waiting:
+            return True
+        # The waiting thread cannot begin before a slow handler returns, so fast consumers continue.
+        slow = {each.name for each in turns if now - each.began > SLOW_AFTER}
+        self._slow |= slow
+        return bool(slow) and name not in self._slow
