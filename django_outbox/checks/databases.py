@@ -62,7 +62,8 @@ def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
 def check_business_models(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that the project's models are in the outbox's database.
 
-    Otherwise a change and its event cannot be written in one transaction.
+    Otherwise a change and its event cannot be written in one transaction. Report an error if all
+    models are in other databases, and a warning if only some are.
     """
     alias = outbox_alias()
     if alias not in connections.settings:
@@ -261,9 +262,10 @@ def unfit_server(problem: str, hint: str) -> checks.Warning:
 def check_operation(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """Check that a relay is running, no message is overdue and the outbox table is vacuumed.
+    """Check that a relay is running, no message is overdue and PostgreSQL can vacuum the outbox.
 
-    Report nothing if the tables do not exist yet, because ``migrate`` also runs checks.
+    This check runs only with ``--deploy`` and ``--database``. It reports nothing if the tables do
+    not exist yet.
     """
     alias = outbox_alias()
     if alias not in (databases or ()):

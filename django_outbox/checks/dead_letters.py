@@ -13,9 +13,10 @@ from django_outbox.publishers.registry import all_brokers
 
 
 def check_table(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Warn if ``DEAD_LETTERS_IN`` is ``"table"``, but the settings name no dead-letter queue.
+    """Warn if ``DEAD_LETTERS_IN`` is ``"table"``, but the configured brokers have no dead-letter queue.
 
-    No dead letters would then be moved from the broker to the database.
+    No dead letters would then be moved from a broker to the database. A project without a broker
+    gets no warning.
     """
     if not keeps_in_table():
         return

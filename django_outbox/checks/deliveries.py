@@ -25,11 +25,10 @@ from django_outbox.operations.stored_consumers import Stored, older_relays, stor
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the routes that need deliveries: those with the database publisher or several
-    publishers.
+    """Check the routes that need deliveries: those with the database publisher or several publishers.
 
-    MongoDB cannot store deliveries, and the local publisher should not be one of several
-    publishers.
+    On MongoDB, which cannot store deliveries, each such route is an error. Also warn if the local
+    publisher is one of a route's several publishers.
     """
     settings, alias = outbox_settings(), outbox_alias()
     is_mongodb = alias in connections.settings and connections[alias].vendor == "mongodb"

@@ -52,9 +52,10 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
 
 
 def _can_run_tasks(alias: str) -> bool:
-    """Return False if messages sent to this publisher cannot reach the consumer that runs Django tasks.
+    """Return whether Django tasks that are sent to the publisher ``alias`` can reach a worker.
 
-    For a broker, this tests only that some queue is configured. Check W018 inspects the queues.
+    The result is False for the Celery and webhook publishers, and for RabbitMQ or Kafka if no queue
+    is configured. Check W018 inspects the queues themselves.
     """
     settings = outbox_settings()
     publisher = settings.publishers[alias]

@@ -49,9 +49,10 @@ def check_typed_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_index_tags(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Warn if an event type's ``index_by`` or ``index_normalisers`` differ from stored messages.
+    """Warn if stored messages were indexed with an earlier ``index_by`` or ``index_normalisers``.
 
-    A search for a person misses the messages that were indexed with the earlier options.
+    These options of an event type say how its messages are found by person, so such a search misses
+    those messages. This check runs only with ``--database``.
     """
     if not databases or not any(each.index_by for each in all_event_types()):
         return []

@@ -13,7 +13,7 @@ from django_outbox.encryption import conf as encryption
 
 
 def check_sealing(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the project can encrypt if ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES`` is on."""
+    """Report an error if ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES`` is on, but encryption is not set up."""
     if encryption.settings_problems():
         return
     has_keyring = encryption.DEFAULT in encryption.encryption_settings().providers

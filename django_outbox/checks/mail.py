@@ -15,7 +15,10 @@ from django_outbox.mail.mailers import defined_mailers, outbox_mailers, real_bac
 
 
 def check_backends(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Check that each mailer which uses the outbox names a backend that can send mail."""
+    """Check that each e-mail backend that writes to the outbox names a real backend to send with.
+
+    Also warn if ``OUTBOX["MAIL"]["BACKEND"]`` is ignored because ``MAILERS`` is set.
+    """
     for mailer in outbox_mailers():
         try:
             real_backend(mailer)
@@ -32,7 +35,10 @@ def check_backends(**kwargs: Any) -> Iterator[checks.CheckMessage]:
 
 
 def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Check that stored mail is encrypted. This check runs with ``--deploy``."""
+    """Warn if e-mail is stored in the outbox in plaintext, because encryption is not set up.
+
+    This check runs only with ``--deploy``.
+    """
     if outbox_mailers() and not _has_keyring():
         yield checks.Warning(
             "E-mail is stored in the outbox in plaintext, including links that reset a password.",

@@ -44,9 +44,9 @@ def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def _total_delay(consumer: Consumer) -> timedelta:
-    """Return the sum of all of the consumer's retry delays, with the maximum random extension.
+    """Return the longest total time that a message can wait between this consumer's retries.
 
-    Return zero if the consumer has no ``retry`` list.
+    The total includes the maximum jitter. Return zero if the consumer has no ``retry`` list.
     """
     if not consumer.retry:
         return timedelta(0)

@@ -84,7 +84,10 @@ def _check_publisher(alias: str, config: PublisherConfig) -> Iterator[CheckMessa
 
 
 def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that no publisher can take longer than half of ``OUTBOX["LEASE"]`` to publish."""
+    """Check that no route's publisher can take longer than half of ``OUTBOX["LEASE"]`` to publish.
+
+    Publishers that do not state their maximum duration in ``longest_publish`` are not checked.
+    """
     settings = outbox_settings()
     made: dict[str, Publisher] = {}
     for alias in settings.routes.publishers:
@@ -96,7 +99,7 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the configured archive can be imported and instantiated."""
+    """Check that ``OUTBOX["ARCHIVE"]``, which receives messages before they are pruned, is usable."""
     try:
         configured_archive()
     except ImproperlyConfiguredOutbox as error:
@@ -104,7 +107,10 @@ def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that there is at least one route, and that no route is hidden by an earlier one."""
+    """Warn if there is no route for events, or if a route can never be used.
+
+    A route is reported only if an earlier route has the same pattern or the pattern ``#``.
+    """
     patterns = [route.pattern for route in outbox_settings().routes.of_kind(*EVENT_KINDS).routes]
     if not patterns:
         yield no_routes()
@@ -196,10 +202,10 @@ def check_consumers(**kwargs: Any) -> list[CheckMessage]:
 
 
 def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the topic of each registered event type has a route.
+    """Warn if the topic of a registered event type has no route.
 
-    If events go directly to this project's consumers, without a broker, also check the topics that
-    those consumers handle. Topic patterns with wildcards are not checked.
+    If events go directly to this project's consumers, without a broker, also warn if a topic that
+    one of them handles has no route. Consumers' patterns with wildcards are not checked.
     """
     settings = outbox_settings()
     # If there is a broker, other services may publish the topics that this project consumes.
@@ -428,7 +434,7 @@ def check_relay_of_its_own(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that published messages and inbox rows have a retention period."""
+    """Warn if published messages or inbox rows are kept forever."""
     retention = outbox_settings().retention
     kept = [name for name in ("published", "processed") if getattr(retention, name) is None]
     if kept:
@@ -442,7 +448,10 @@ def check_source_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the cache in which consumers record seen messages is shared by all processes."""
+    """Warn if consumers detect duplicates with a cache that is not shared between processes.
+
+    This applies only if ``OUTBOX["CONSUMERS"]["SEEN_IN"]`` is ``"cache"``.
+    """
     consumers = outbox_settings().consumers
     backend = django_settings.CACHES.get(consumers.cache, {}).get("BACKEND", "")
     if consumers.seen_in == "cache" and backend in _NOT_SHARED:

@@ -49,7 +49,10 @@ def outbox_alias() -> str:
 
 
 def alias_for(model: type[Model]) -> str:
-    """Return the alias that one of this package's models is written to."""
+    """Return the database alias that the routers choose for writing one of this package's models.
+
+    Inside a ``serving()`` block that replaces that alias, return the replacement.
+    """
     alias = router.db_for_write(model)
     replaced = _replaced.get()
     return replaced[1] if replaced is not None and replaced[0] == alias else alias

@@ -254,7 +254,7 @@ class Database(ABC):
 
     @contextmanager
     def rolled_back(self) -> Iterator[None]:
-        """Run the block in a transaction that is always rolled back."""
+        """Run the block in a transaction, and roll back its changes even if it succeeds."""
         with suppress(_RolledBack), self.atomic():
             yield
             raise _RolledBack
@@ -267,11 +267,12 @@ class Database(ABC):
 
     @abstractmethod
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
-        """Insert outbox rows in the caller's transaction, up to 1,000 per statement.
+        """Insert outbox rows in the caller's transaction, and return their generated values by
+        message id.
 
-        Return the inserted rows by message id. A row is skipped without an error if its message id
-        already exists or appears earlier in ``rows``. If another transaction is inserting the same
-        message id, wait for that transaction.
+        A row is skipped, and is missing from the result, if its message id already exists. If
+        ``rows`` repeats an id, only the first row is inserted. If another transaction is inserting
+        the same message id, a SQL database waits for that transaction, and MongoDB raises an error.
         """
 
     #: The SQL templates that address rows by id: ``listed`` is a FROM clause, and ``delete_listed``
@@ -291,10 +292,11 @@ class Database(ABC):
         return False
 
     def capture(self, row_ids: Sequence[int]) -> None:
-        """Make Debezium see these messages, which the caller's transaction has just inserted.
+        """Finish enqueuing messages that Debezium publishes, in the transaction that inserted them.
 
-        If the retention period of published messages is 0, the rows are deleted in the same
-        transaction, because Debezium reads only the database's change log.
+        If the database needs it (see ``copies_captured``), the rows are copied to the table that
+        Debezium watches. If the retention period of published messages is 0, the rows are then
+        deleted, because Debezium reads only the database's change log.
         """
         if self.copies_captured:
             self._copy(row_ids)
@@ -334,7 +336,9 @@ class Database(ABC):
         return is_same and len(sockets) == 1
 
     def claim(self, limits: Limits, leased_by: str) -> Batch | None:
-        """Lease a batch of due messages and return it, or return None if no message is due.
+        """Lease a batch of due messages and return it, or return None if none can be claimed now.
+
+        ``limits`` says which messages to take and how many, and ``leased_by`` is the relay's name.
 
         The claim counts an attempt for each message and skips messages that other relays have
         leased. It keeps the order within each aggregate, however many relays are running. The batch
@@ -353,7 +357,10 @@ class Database(ABC):
         """Record the outcome of each claimed message in one transaction.
 
         ``settlements`` maps row ids to outcomes. A row is changed only if its lease still has this
-        ``token``. Return the ids of the rows that were left unchanged because their lease was lost.
+        ``token``. With ``delete_published``, published messages are deleted instead of being marked
+        as published.
+
+        Return the ids of the rows that were left unchanged because their lease was lost.
         """
         if not settlements:
             return set()
@@ -393,7 +400,10 @@ class Database(ABC):
         return written
 
     def _settling(self, sql: str, changes: str) -> str:
-        """Return a statement that records outcomes, in this database's SQL dialect."""
+        """Fill in the SQL template ``sql``, which stores the outcome of claimed messages.
+
+        ``changes`` is the template of the assignments in the statement's SET clause.
+        """
         words = self.dialect
         changes = changes.format(now=words.now, due=words.due)
         return sql.format(
@@ -419,16 +429,17 @@ class Database(ABC):
         """Insert inbox rows in the caller's transaction, and return the message ids that were new.
 
         Each item of ``rows`` maps column names to values, without consumer, id and processed_at. If
-        another transaction is inserting the same message id, wait for it. The id is new only if
-        that transaction rolls back.
+        another transaction is inserting the same message id for this consumer, wait for it. The id
+        is new only if that transaction rolls back.
 
-        A duplicate raises no error, with one exception. On MySQL and MariaDB, if several
-        transactions wait for one that rolls back, InnoDB reports a deadlock. One of them continues,
-        and the others are rolled back with a retryable error.
+        A duplicate raises no error, except for two retryable ones. On MySQL and MariaDB, InnoDB
+        reports a deadlock if several transactions wait for one that rolls back. On PostgreSQL at
+        SERIALIZABLE, a duplicate that was committed during this transaction causes a serialization
+        failure.
 
         ``max_wait`` is the number of seconds to wait before ``MessageInProgress`` is raised. It
-        does not affect later statements of the transaction. On MySQL, the server's own lock timeout
-        applies instead.
+        does not affect later statements of the transaction. MySQL and SQLite use their own lock
+        timeouts instead. On MongoDB, the waiting is done by ``retrying()``.
         """
         ids = {(consumer, row["message_id"]) for row in rows}
         was_held = not self._held_elsewhere.isdisjoint(ids)
@@ -455,10 +466,10 @@ class Database(ABC):
         """
 
     def insert_missing(self, rows: Sequence[Model], *, in_order: bool = False) -> None:
-        """Insert instances of one model in the caller's transaction.
+        """Insert instances of one model in the caller's transaction. ``rows`` must not be empty.
 
-        An instance that would violate a unique constraint is skipped without an error. With ``in_order``, the
-        new rows get increasing ids, as they always do in a SQL database.
+        An instance that would violate a unique constraint is skipped without an error. ``in_order``
+        matters only on MongoDB, where it gives the new rows increasing ids instead of random ones.
         """
         type(rows[0])._base_manager.using(self.alias).bulk_create(rows, ignore_conflicts=True)
 
@@ -472,8 +483,8 @@ class Database(ABC):
     def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
         """Raise ``MessageInProgress`` if a statement in the block times out waiting for a lock.
 
-        Use it inside an open transaction. ``max_wait`` is the timeout in seconds, if the database
-        can set one for a block.
+        Use it inside an open transaction. ``max_wait`` is the timeout in seconds. MySQL, MariaDB
+        and SQLite ignore it and use their own timeouts.
         """
         try:
             yield
@@ -505,10 +516,10 @@ class Database(ABC):
         return blocked(self.dialect, self.table, unordered, blocking, routes.kinds)
 
     def seconds_until_due(self, limits: Limits) -> float | None:
-        """Return the number of seconds until a message can be claimed, or None if there is none.
+        """Return the number of seconds until the next message that matches ``limits`` is due.
 
-        0 means that a message can be claimed now. Blocked and leased messages are ignored. This
-        method does not write to the database.
+        0 means that a message can be claimed now. Blocked and leased messages are ignored, and the
+        result is None if no other message is pending. This method does not write to the database.
         """
         by_time = replace(limits, by_priority=False)
         seconds = self.dialect.seconds_until_due
@@ -518,7 +529,10 @@ class Database(ABC):
         return float(rows[0][0]) if rows else None
 
     def claimable_ids(self, limits: Limits) -> list[int]:
-        """Return the ids of the messages that a claim would take now, ignoring ``Limits.bytes``."""
+        """Return the row ids of the messages that a claim would take now, without leasing them.
+
+        The limit on the total size, ``limits.bytes``, is ignored.
+        """
         rows = self._read_queue(*self._claiming(_CLAIMABLE_IDS, limits, rows=limits.rows))
         return [row_id for (row_id,) in rows]
 
@@ -557,7 +571,9 @@ class Database(ABC):
     ) -> Fragment:
         """Insert the conditions for claimable messages into the template ``sql``.
 
-        Return the SQL and the parameters of those conditions.
+        If ``only_due`` is false, the conditions also match messages that are not due yet. ``words``
+        fills the template's other placeholders. Return the SQL and the parameters of the
+        conditions.
         """
         dialect = self.dialect
         due = f"available_at <= {dialect.now} AND " if only_due else ""
@@ -656,10 +672,11 @@ class Database(ABC):
         return []
 
     def retrying(self, work: Callable[[], T]) -> T:
-        """Run ``work`` as one transaction, and retry it after a deadlock or a similar conflict.
+        """Call ``work`` and return its result, retrying after a deadlock or a similar conflict.
 
-        If the caller has a transaction open, ``work`` runs only once, because the caller's earlier
-        statements cannot be repeated here.
+        ``work`` must open its own transaction. It is called up to ``TRANSACTION_ATTEMPTS`` times,
+        and the last error is raised. If the caller has a transaction open, ``work`` runs only once,
+        because the caller's earlier statements cannot be repeated here.
         """
         attempts = 1 if self.is_in_transaction else TRANSACTION_ATTEMPTS
         for attempt in range(1, attempts):
@@ -682,31 +699,37 @@ class Database(ABC):
 
     @property
     def is_read_only(self) -> bool:
-        """Ask the server whether it is read-only, as a replica is."""
+        """Return whether the server is read-only, as a replica is.
+
+        PostgreSQL, MySQL and MariaDB are queried. For other databases, the result is False.
+        """
         return False
 
     def begin_effect(self) -> str | None:
-        """Record the state of the open transaction just before a consumer's handler runs.
+        """Prepare to detect whether the open transaction is rolled back while a handler runs.
 
-        The handler may catch a database error that has rolled its writes back. To detect that, pass
-        the returned value to ``refuse_undone()`` after the handler has returned.
+        A consumer's handler may catch a database error that has rolled its writes back. Call this
+        method before the handler, and pass the result to ``refuse_undone()`` afterwards. The result
+        is a savepoint id on MySQL and MariaDB, and None on other databases.
         """
         return None
 
     def refuse_undone(self, effect: str | None) -> None:
-        """Raise ``EffectUndone`` if the handler's writes since ``begin_effect()`` cannot be
-        committed.
+        """Raise ``EffectUndone`` if the writes of a consumer's handler cannot be committed.
 
-        This happens if the handler caught a database error that broke the transaction.
-
-        Without this check, Django would silently roll them back, or commit only the later writes.
+        This happens if the handler caught a database error that broke the transaction. Without this
+        check, Django would silently roll the writes back, or commit only the later ones. ``effect``
+        is the value that ``begin_effect()`` returned before the handler ran.
         """
         if self._is_undone:
             raise EffectUndone(self.alias) from self.loss
 
     @property
     def loss(self) -> InterfaceError | None:
-        """Return an error to raise if the connection broke during the open transaction, or None."""
+        """Return an ``InterfaceError`` for the caller to raise if this thread's connection has broken.
+
+        Return None if the connection works, was never opened, or was closed by Django.
+        """
         connection = self.connection
         if (
             connection.connection is None
@@ -749,12 +772,12 @@ class Database(ABC):
 
     @contextmanager
     def transaction_between_claims(self) -> Iterator[CursorWrapper]:
-        """Open a transaction for changing pending messages without disturbing their order. Yield a
-        cursor.
+        """Open a transaction for changing pending messages without disturbing their order.
 
-        On some databases, a claim would skip the locked messages and take later messages of their
-        aggregate. On those databases, no relay claims ordered messages during this transaction, so
-        keep it short.
+        Yield a cursor, or None on MongoDB. On PostgreSQL and MongoDB, the transaction takes the
+        lock that claims use, so keep it short. Otherwise a claim could skip the messages that are
+        being changed and take later messages of their aggregate. On PostgreSQL, the lock is not
+        taken if the caller already has an ``atomic()`` block open.
         """
         with self.transaction() as cursor:
             yield cursor
@@ -763,7 +786,8 @@ class Database(ABC):
         """Tell relays that the open transaction is about to lock a pending, ordered message.
 
         Until the transaction ends, a claim that skips a locked message also skips the later
-        messages of the same aggregate. Other aggregates are not affected.
+        messages of the same aggregate. Only PostgreSQL needs this. On other databases, this method
+        does nothing.
         """
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:  # noqa: B027 - most need not be told
@@ -775,20 +799,21 @@ class Database(ABC):
         """
 
     def notice_lost_server(self) -> None:  # noqa: B027 - a setting of one driver
-        """Make this thread's connection detect an unreachable server within seconds.
+        """Make this thread's PostgreSQL connection detect an unreachable server within seconds.
 
-        Use this in long-running loops, which could otherwise hang for about 15 minutes.
+        Use this in long-running loops, which could otherwise hang for about 15 minutes. On other
+        databases, this method does nothing.
         """
 
     def notice_lost_client(self) -> None:  # noqa: B027 - a setting of one server
-        """Make the server end this thread's session soon if this machine stops responding.
+        """Make PostgreSQL end this thread's session soon if this machine stops responding.
 
-        Ending the session releases its locks. Call this before a transaction begins. It costs one
-        query per connection.
+        Ending the session releases its locks. The method costs one query per connection. It has no
+        effect inside ``atomic()``, behind a connection pooler or on other databases.
         """
 
     def refresh_connection(self) -> None:
-        """Close this thread's connection if it is broken or too old.
+        """Close this thread's connection if it is broken or too old, unless ``atomic()`` is open.
 
         Long-running processes call this between loop iterations, as Django does between requests.
         """
@@ -827,7 +852,10 @@ def inserted(found: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, In
 
 
 def processed_row(row: Mapping[str, Any]) -> tuple[UUID, str, str, str, int | None]:
-    """Convert an inbox row from a mapping to a tuple, with defaults for the missing values."""
+    """Return an inbox row's message id, topic, aggregate type, aggregate id and sequence.
+
+    A missing sequence becomes None, and a missing text becomes an empty string.
+    """
     message_id = row["message_id"]
     return (
         message_id if isinstance(message_id, UUID) else UUID(str(message_id)),
@@ -862,27 +890,29 @@ def message_chunks(rows: Sequence[NewMessage]) -> Iterator[Sequence[NewMessage]]
 class WorkListener(ABC):
     """Let a relay sleep until new messages are enqueued.
 
-    A listener has its own connection and only one thread may use it at a time. Connection errors are
-    logged instead of raised, and the relay polls until the connection is restored.
+    A listener has its own database connection, and only one thread may use the listener at a time.
+    Errors of that connection are logged instead of raised, and the relay polls until the connection
+    is restored.
     """
 
     @abstractmethod
     def prepare(self) -> bool:
-        """Announce that this relay is about to sleep, and return whether that succeeded.
+        """Ask producers to notify this relay of new messages, and return whether that succeeded.
 
-        If the result is True, check for due messages once more and then call ``wait()``. The
-        announcement lasts until ``cancel()``, so a relay that wakes up and finds nothing can wait
+        If the result is True, check for due messages once more and then call ``wait()``. Producers
+        keep notifying until ``cancel()``, so a relay that wakes up and finds nothing can wait
         again.
 
         If the result is False, call ``wait()`` for no longer than the poll interval. Only one relay
-        can be announced at a time, but the others receive the same notifications.
+        at a time gets True, but the others receive the same notifications.
         """
 
     @abstractmethod
     def wait(self, seconds: float, wake_fd: int | None = None) -> bool:
-        """Sleep until a notification arrives, ``wake_fd`` is readable or ``seconds`` have passed.
+        """Sleep until a notification of new messages arrives or ``seconds`` have passed.
 
-        Return True if a notification of new messages arrived. Nothing is read from ``wake_fd``.
+        The sleep also ends when the file descriptor ``wake_fd`` becomes readable. Nothing is read
+        from it. Return whether a notification arrived.
         """
 
     @abstractmethod

@@ -42,7 +42,7 @@ def scalars(connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]) -> 
 def scalars_sql(
     connection: BaseDatabaseWrapper, queries: Sequence[ScalarQuery]
 ) -> tuple[str, list[Any]]:
-    """Return the statement that ``scalars()`` runs, and its parameters."""
+    """Return one SELECT of the current time and of each query's result, and its parameters."""
     now, params = sql_of_now(connection)
     columns, params = [now], [*params]
     for query in queries:
@@ -123,10 +123,11 @@ def search(
     newest_first: bool,
     most: int | None,
 ) -> list[tuple[Any, ...]]:
-    """Search only the rows of the sliced querysets ``parts`` for those that match ``wanted``.
+    """Search only the messages in the sliced querysets ``parts`` for those that match ``wanted``.
 
-    Each result has the id, the status, the topic, the first ``head`` characters of the last error,
-    and whether the message is in flight.
+    Return up to ``most`` tuples (all if ``most`` is None), ordered by id. Each has the id, the
+    status, the topic, the first ``head`` characters of the last error, and whether the message is
+    in flight.
 
     The union of the parts is given the table's name as an alias, so the conditions that Django
     generates for ``wanted`` apply to it. Because each part has a LIMIT, a bad query plan cannot

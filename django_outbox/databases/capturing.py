@@ -44,7 +44,8 @@ class Requirement:
 def connector_name(alias: str) -> str:
     """Return the name of this database's Debezium connector and replication slot.
 
-    The name is derived from the database's name, so that databases on one server do not share it.
+    The name is derived from the database's ``NAME`` setting, so that the databases of one server
+    get different connectors.
     """
     slug = re.sub(r"[^a-z0-9]+", "_", str(connections[alias].settings_dict["NAME"] or "").lower())
     return f"django_outbox_{slug}"[:63]
@@ -78,7 +79,7 @@ class Log(ABC):
 
     @property
     def connector(self) -> dict[str, str]:
-        """Return the connector's settings, without the password."""
+        """Return the Debezium connector's settings for reading this database, without the password."""
         host = self._setting("HOST") or "/"  # A path is the directory of a Unix socket.
         return {
             "topic.prefix": self.name,
@@ -97,7 +98,7 @@ class Log(ABC):
 
     @abstractmethod
     def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
-        """Check that the database server meets each of Debezium's requirements.
+        """Check the database server, and yield a result for each thing that Debezium needs.
 
         ``wait`` is the maximum number of seconds to wait for the connector to make progress.
         """
@@ -159,7 +160,7 @@ class WriteAheadLog(Log):
 
     @property
     def connector(self) -> dict[str, str]:
-        """Return the connector's settings, without the password."""
+        """Return the Debezium connector's settings for reading this database, without the password."""
         options = self.connection.settings_dict["OPTIONS"]
         tls = {"database.sslmode": str(options["sslmode"])} if "sslmode" in options else {}
         return {
@@ -171,7 +172,11 @@ class WriteAheadLog(Log):
         }
 
     def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
-        """Check ``wal_level``, the publication, the user's privileges and the replication slot."""
+        """Check the PostgreSQL server, and yield a result for each thing that Debezium needs.
+
+        The results cover ``wal_level``, the publication, the user's privileges and the replication
+        slot. If the slot has no problem, also wait up to ``wait`` seconds for it to advance.
+        """
         [(level,)] = self._ask("SHOW wal_level")
         restart = "ALTER SYSTEM SET wal_level = 'logical', and restart the server."
         yield Requirement(f"wal_level is {level}.", "" if level == "logical" else restart)
@@ -260,11 +265,11 @@ class WriteAheadLog(Log):
         )
 
     def _progress(self, wait: float) -> Requirement:
-        """Wait up to ``wait`` seconds for the replication slot to advance, and return the result.
+        """Check that Debezium's replication slot advances within ``wait`` seconds.
 
-        An active slot is not enough, because a connector that cannot publish stays connected. A
-        healthy connector advances the slot even while nothing is enqueued, because it sends
-        heartbeats.
+        There is no wait if the connector has already read the whole log. An active slot is not
+        enough, because a connector that cannot publish stays connected. A healthy connector
+        advances the slot even while nothing is enqueued, because it sends heartbeats.
         """
         stuck = Requirement(
             f"The slot {self.name} has not advanced in {wait:g} s, although a connector is attached to it.",
@@ -308,7 +313,7 @@ class BinaryLog(Log):
 
     @property
     def connector(self) -> dict[str, str]:
-        """Return the connector's settings, without the password."""
+        """Return the Debezium connector's settings for reading this database, without the password."""
         settings = {
             **super().connector,
             # Every server and reader in a replication setup needs a unique id.
@@ -321,7 +326,10 @@ class BinaryLog(Log):
         return settings
 
     def findings(self, wait: float = SLOT_WAIT) -> Iterator[Requirement]:
-        """Check the binary log's settings and the user's privilege to read it."""
+        """Check the binary log's settings and Debezium's privilege to read it, and yield the results.
+
+        ``wait`` is ignored, because the server does not record the connector's progress.
+        """
         places = ", ".join(["%s"] * len(_VARIABLES))
         found = dict(
             self._ask(f"SHOW GLOBAL VARIABLES WHERE Variable_name IN ({places})", *_VARIABLES)
@@ -347,7 +355,7 @@ _LOGS: Final[Mapping[str, type[Log]]] = {"postgresql": WriteAheadLog, "mysql": B
 
 
 def log_class(alias: str) -> type[Log]:
-    """Return the ``Log`` subclass for this database, without connecting to the server.
+    """Return the class that configures and checks Debezium for this database, without connecting.
 
     :raises ImproperlyConfiguredOutbox: If Debezium cannot publish from this database.
     """

@@ -228,7 +228,9 @@ AND ({{table}}.attempts = 0 OR (other.unroutable_since IS NULL) = ({{table}}.unr
 
 @lru_cache(maxsize=256)
 def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> ClaimRule:
-    """Return the SQL that selects the rows that match the limits and are not leased or blocked.
+    """Return the SQL that selects the outbox rows that match ``limits`` and are not leased or blocked.
+
+    The caller adds the condition on the status and the limits on rows and bytes.
 
     ``due`` contains SQL conditions on ``available_at``, each followed by AND. If ``due`` has a
     parameter, the returned parameters contain the placeholder ``DUE_SINCE`` instead of its value,
@@ -278,7 +280,11 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
 
 
 def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
-    """Return SQL that decides whether a row may be claimed by searching the rows of its aggregate."""
+    """Return a SQL expression that looks up in an index whether a message's aggregate blocks it.
+
+    The expression is TRUE if the message is not blocked, FALSE if it is, and NULL if the limited
+    lookup cannot decide.
+    """
     loose, params = selected(limits.unordered, dialect)
     dead, dead_params = selected(limits.blocking, dialect)
     is_blocking = (dead, dead_params) != NOTHING
@@ -300,9 +306,11 @@ def blocked(
     blocking: TopicSelection,
     kinds: tuple[str, ...],
 ) -> Fragment:
-    """Return a SQL condition for rows that wait for an earlier row of their aggregate.
+    """Return a SQL condition for pending messages that wait for an earlier one of their aggregate.
 
-    The condition matches whether or not the rows are due.
+    The condition matches whether or not the messages are due, but only messages of the given
+    ``kinds``. Topics in ``unordered`` never wait. A dead message blocks others only if its topic is
+    in ``blocking``.
     """
     loose, loose_params = selected(unordered, dialect)
     if (loose, loose_params) == EVERYTHING:
@@ -329,9 +337,11 @@ def _holding(
     *,
     is_unroutable: bool | None,
 ) -> Fragment:
-    """Return a SELECT of the rows that can block other rows of their aggregate.
+    """Return a SELECT of the messages that can block other messages of their aggregate.
 
-    ``is_unroutable`` selects only unroutable rows (True), only other rows (False) or both (None).
+    These are the attempted, pending messages whose topic is not in ``unordered``, and the dead
+    messages whose topic is in ``blocking``. ``is_unroutable`` selects only unroutable messages
+    (True), only the others (False) or both (None).
     """
     loose, params = selected(unordered, dialect)
     dead, dead_params = selected(blocking, dialect)
@@ -357,9 +367,10 @@ def _holding(
 
 
 def selected(selection: TopicSelection, dialect: Dialect) -> Fragment:
-    """Return a SQL condition for the rows whose topic is in the selection.
+    """Return a SQL condition for the rows whose topic is in the selection, and its parameters.
 
-    Return ``EVERYTHING`` or ``NOTHING`` if possible, so that the caller can omit the condition.
+    If the selection has all topics or none, return the constant ``EVERYTHING`` or ``NOTHING``, so
+    that the caller can omit the condition.
     """
     if selection.is_everything:
         return EVERYTHING
@@ -565,9 +576,10 @@ class Settled:
 
     @classmethod
     def of(cls, settlements: Mapping[int, Settlement]) -> Settled:
-        """Group the settlements by outcome, and sort each group by row id.
+        """Group the outcomes of claimed messages, which are given by row id, by type of outcome.
 
-        Sorting makes all transactions lock rows in the same order, which avoids deadlocks.
+        Each group is sorted by row id, so that all transactions lock rows in the same order, which
+        avoids deadlocks.
         """
         settled = cls()
         for row_id, settlement in sorted(settlements.items(), key=itemgetter(0)):

@@ -23,10 +23,9 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 class DatabaseNow(Now):
-    """The database's current time, in the time zone in which Django stores timestamps.
+    """The database's current time. It is like Django's ``Now()``, but in UTC on MySQL and MariaDB.
 
-    On MySQL and MariaDB, Django's ``Now()`` returns the session's local time, although Django
-    stores UTC. The two differ if the server's time zone is not UTC.
+    On those databases, ``Now()`` returns the session's local time, although Django stores UTC.
     """
 
     def as_mysql(
@@ -65,9 +64,8 @@ def as_stored(value: datetime, connection: BaseDatabaseWrapper) -> datetime:
 def as_aware(value: datetime | str | int) -> datetime:
     """Convert a timestamp that raw SQL returned to an aware datetime in UTC.
 
-    Queries on PostgreSQL return microseconds since 1970 or text with an offset, because its drivers
-    are slow at parsing timestamps. MySQL returns a naive datetime, and SQLite returns text without
-    an offset.
+    An integer means microseconds since 1970, and a string is in ISO 8601 format. A value without a
+    time zone is taken to be in UTC.
     """
     if isinstance(value, int):
         return EPOCH + _MICROSECOND * value
@@ -101,7 +99,10 @@ def as_parameter(value: datetime, connection: BaseDatabaseWrapper) -> datetime:
 
 
 def as_model_value(value: datetime | str) -> datetime:
-    """Convert a timestamp that raw SQL returned to the value that a model field would have."""
+    """Convert a timestamp that raw SQL returned to the value that a model field would have.
+
+    The result is aware and in UTC if ``USE_TZ`` is on, and naive otherwise.
+    """
     if isinstance(value, str):
         value = datetime.fromisoformat(value)
     if settings.USE_TZ:

@@ -48,10 +48,10 @@ class UnicodeTextField(_TextField):
 
 
 class ExactJSONField(JSONField):
-    """A ``JSONField`` whose value is published as it was written.
+    """A ``JSONField`` that stores its value as JSON text on MongoDB.
 
-    MongoDB documents cannot hold every number or nesting depth that JSON allows, so on MongoDB the
-    value is stored as text. Migrations see this field as Django's own ``JSONField``.
+    MongoDB documents cannot hold every number or nesting depth that JSON allows. On other
+    databases, and in migrations, this field is Django's own ``JSONField``.
     """
 
     def get_db_prep_value(

@@ -29,7 +29,10 @@ def in_atomic_block(connection: BaseDatabaseWrapper) -> bool:
 
 
 def in_nested_block(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the innermost ``atomic()`` block is inside another transaction."""
+    """Return whether the innermost open ``atomic()`` block is inside another transaction.
+
+    The result is False if no block is open.
+    """
     return bool(connection.savepoint_ids)
 
 
@@ -93,7 +96,7 @@ def expression_of(expression: Expression, connection: BaseDatabaseWrapper) -> tu
 
 
 def loaded_state(alias: str) -> ModelState:
-    """Return the ``_state`` of an instance that was loaded from this database."""
+    """Return a new ``Model._state`` that marks an instance as loaded from the database ``alias``."""
     state = ModelState()
     state.adding = False
     state.db = alias

@@ -16,10 +16,10 @@ View = TypeVar("View", bound=Callable[..., Any])
 
 @contextmanager
 def temporary_connection(alias: str) -> Iterator[None]:
-    """Use this thread's connection in a block, and close it afterwards if it was closed before.
+    """Use this thread's connection in a block, and close it afterwards unless it was already open.
 
-    Otherwise, a thread that serves only one request would leave an open connection behind. Inside a
-    transaction, the block runs in a savepoint, so that an error does not break the transaction.
+    Otherwise, a thread that serves only one request would leave an open connection behind. Inside
+    ``atomic()``, the block runs in a savepoint, so that an error does not break the transaction.
     """
     connection = connections[alias]
     if compat.in_atomic_block(connection):
@@ -107,6 +107,9 @@ def refresh(connection: BaseDatabaseWrapper) -> None:
 
 
 def refresh_all() -> None:
-    """Close each of this thread's database connections that is broken or too old."""
+    """Close each of this thread's database connections that is broken or too old.
+
+    Connections with an open ``atomic()`` block are left alone, and ``CONN_MAX_AGE = 0`` is ignored.
+    """
     for connection in connections.all(initialized_only=True):
         refresh(connection)

@@ -53,7 +53,10 @@ _UNKNOWN_TEXTS = ("no such table", "no such column", "has no column named")
 
 
 def is_retryable(error: BaseException) -> bool:
-    """Return whether the error is a conflict, so that retrying the transaction may succeed."""
+    """Return whether the error is a conflict, so that retrying the transaction may succeed.
+
+    Examples are a deadlock, a lock timeout and a serialization failure.
+    """
     if not isinstance(error, DatabaseError):
         return False
     state, number, text = _identity(error)
@@ -66,7 +69,10 @@ def is_retryable(error: BaseException) -> bool:
 
 
 def is_disconnect(error: BaseException) -> bool:
-    """Return whether the database is unreachable, so that the caller should wait and reconnect."""
+    """Return whether the error means that the caller should wait and reconnect to the database.
+
+    This covers a lost or refused connection, and a server that has become read-only.
+    """
     if isinstance(error, InterfaceError):
         return True
     if not isinstance(error, DatabaseError):
@@ -114,7 +120,7 @@ def is_unknown_commit(error: BaseException) -> bool:
 
 
 def is_locked_file(error: BaseException) -> bool:
-    """Return whether SQLite stayed locked for longer than the connection's ``timeout``."""
+    """Return whether this is SQLite's error "database is locked"."""
     return isinstance(error, DatabaseError) and "database is locked" in _identity(error)[2]
 
 
@@ -124,7 +130,7 @@ def is_transient(error: BaseException) -> bool:
 
 
 def is_unmigrated(error: BaseException) -> bool:
-    """Return whether a table or column is missing, which means that migrations have not run."""
+    """Return whether the error reports a missing table or column, as it does before ``migrate``."""
     if not isinstance(error, DatabaseError):
         return False
     state, number, text = _identity(error)
@@ -150,7 +156,7 @@ def is_serialization_failure(error: BaseException) -> bool:
 
 
 def is_lock_timeout(error: BaseException) -> bool:
-    """Return whether a statement timed out while it was waiting for a lock."""
+    """Return whether the error is a lock wait timeout of PostgreSQL, MySQL or MariaDB."""
     if not isinstance(error, DatabaseError):
         return False
     state, number, _text = _identity(error)
@@ -167,9 +173,10 @@ def is_void_plan(error: BaseException) -> bool:
 
 
 def is_denied(error: BaseException) -> bool:
-    """Return whether the PostgreSQL role lacks a privilege.
+    """Return whether the error says that the PostgreSQL role lacks a privilege.
 
-    Other databases raise an ``OperationalError`` in this situation.
+    The result is False for the errors of other databases, which raise an ``OperationalError`` in
+    this situation.
     """
     return isinstance(error, DatabaseError) and _identity(error)[0] == "42501"
 
@@ -185,7 +192,7 @@ def is_unknown_savepoint(error: BaseException) -> bool:
 
 
 def _identity(error: DatabaseError) -> tuple[str, int | None, str]:
-    """Return the error's PostgreSQL SQLSTATE, MySQL error number and text, if it has them.
+    """Return the error's PostgreSQL SQLSTATE (or ""), its MySQL error number (or None) and its text.
 
     Some MySQL drivers also give an SQLSTATE. It is ignored, because the number is more specific.
     """
@@ -206,7 +213,7 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def _mongodb_code(error: BaseException | None) -> int | None:
-    """Return the server's error code, if this is an error of pymongo that has one."""
+    """Return the MongoDB server's code for an error of pymongo, or None if there is no such code."""
     if not type(error).__module__.startswith("pymongo."):
         return None
     # A bulk write reports a write concern that was not met among its details.

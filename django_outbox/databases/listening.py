@@ -59,16 +59,20 @@ END $$
 
 
 def lock_key(oid: str, number: int) -> str:
-    """Return SQL for the key of an advisory lock that belongs to one table.
+    """Return SQL for the key of a PostgreSQL advisory lock that belongs to one table.
 
-    ``oid`` is a SQL expression for the table's OID. A trigger that a migration has created contains
-    the same key, so changing the key needs a new migration.
+    ``oid`` is a SQL expression for the table's OID, and ``number`` says which of the table's locks
+    is meant, such as ``CLAIM_LOCK``. A trigger that a migration has created contains the same key,
+    so changing the key needs a new migration.
     """
     return f"({_LOCK_SPACE} + ({oid}::bigint << 8) + {number})"
 
 
 def channel_of(oid: str) -> str:
-    """Return SQL for the name of the NOTIFY channel that announces new rows of this table."""
+    """Return SQL for the name of the NOTIFY channel that announces a table's new rows.
+
+    ``oid`` is a SQL expression for the table's OID.
+    """
     return f"'django_outbox_' || {oid}"
 
 

@@ -183,5 +183,8 @@ def _model(apps: Apps, app_label: str, name: str) -> type[Any]:
 
 
 def _quoted(table: str, suffix: str) -> str:
-    """Return the quoted name of an object that belongs to the table: ``"table_suffix"``."""
+    """Append ``suffix`` to the quoted name ``table``, inside the quotes.
+
+    If ``table`` is empty, return the quoted suffix alone.
+    """
     return f'{table[:-1]}{suffix}"' if table else f'"{suffix}"'

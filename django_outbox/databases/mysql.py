@@ -342,7 +342,11 @@ class MySQL(Database):
         return rows
 
     def _candidates(self, cursor: CursorWrapper, limits: Limits) -> _Candidates:
-        """Return the rows that can be claimed, in order, up to the limits on rows and bytes."""
+        """Find the messages that can be claimed, in order, up to the limits on rows and bytes.
+
+        Return a dict that maps each row id to the message's aggregate, or to None if the message is
+        unordered. The rows are not locked.
+        """
         sql, params = self._claiming(_CANDIDATES, limits)
         cursor.execute(sql, (*params, limits.rows))
         found: _Candidates = {}
@@ -453,7 +457,8 @@ class MySQL(Database):
     def transaction(self) -> Iterator[CursorWrapper]:
         """Open a transaction at READ COMMITTED, and yield a cursor.
 
-        At stricter levels, InnoDB locks the gaps between rows, which would block producers.
+        At stricter levels, InnoDB locks the gaps between rows, which would block producers. Inside
+        an open ``atomic()`` block, the level stays as it is.
         """
         outermost = not compat.in_atomic_block(self.connection)
         by_primary_key = self.connection.execute_wrapper(self._by_primary_key)
@@ -465,10 +470,11 @@ class MySQL(Database):
     def _by_primary_key(
         self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any
     ) -> Any:
-        """Make the ORM's UPDATEs of messages and its DELETEs by id use the primary key.
+        """Execute a statement, forcing the primary key for an UPDATE of messages or a DELETE by id.
 
-        The optimizer may prefer another index. The statement would then also lock rows that other
-        transactions are working on, which can cause deadlocks.
+        This is a wrapper for ``connection.execute_wrapper()``. The optimizer may prefer another
+        index. The statement would then also lock rows that other transactions are working on, which
+        can cause deadlocks.
         """
         if table := compat.table_deleted_by_id(sql, params):
             ids = ", ".join(map(str, params))

@@ -121,7 +121,10 @@ class Partitions:
         return made
 
     def make(self, cursor: CursorWrapper, name: str, month: datetime) -> None:
-        """Create the partition for one month, and move that month's rows out of the default one."""
+        """Create the partition ``name`` for the month that starts at ``month``.
+
+        That month's rows are moved into it from the default partition. A transaction must be open.
+        """
         leaf, default = self._quoted(name), self._quoted(f"{self._name}_default")
         begins, ends = month, next_month(month)
         # Block writes to the default partition until the new partition is attached. Take the lock
@@ -134,7 +137,7 @@ class Partitions:
         cursor.execute(f"ALTER TABLE {self._table} ATTACH PARTITION {leaf} FOR VALUES {bounds}")
 
     def make_leaf(self, cursor: CursorWrapper, name: str, *, like: str) -> None:
-        """Create a table that can be attached as a partition.
+        """Create the table ``name``, which can then be attached as a partition of the outbox table.
 
         The new table gets its own key constraints. Its storage parameters and owner are copied from
         the table named by ``like``.
@@ -166,7 +169,10 @@ class Partitions:
             ]
 
     def rows_of(self, names: Collection[str]) -> Q:
-        """Return a filter for the rows that are stored in the named partitions."""
+        """Return a filter for the messages that are stored in the named partitions.
+
+        The name of the default partition is ignored.
+        """
         found, begins = Q(pk__in=()), None
         for each in self.all():
             if each.name in names and each.ends is not None:
@@ -180,9 +186,14 @@ class Partitions:
         return found
 
     def drop(self, name: str, retention: Mapping[str, timedelta | None] | None) -> bool:
-        """Lock the table, and drop the partition if it still contains no message to keep.
+        """Lock the outbox table, and drop the partition if it still contains no message to keep.
 
-        Return whether the partition was dropped.
+        A message is kept if it is pending, is within its retention period, or has an unfinished or
+        dead delivery. ``retention`` maps each status to its period. If ``retention`` is None, every
+        message is kept.
+
+        Return whether the partition was dropped. The result is also False if the lock was not
+        available in time.
         """
         with self._unless_locked(name) as cursor:
             cursor.execute(f"LOCK TABLE ONLY {self._table} IN ACCESS EXCLUSIVE MODE")

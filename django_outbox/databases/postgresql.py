@@ -562,11 +562,11 @@ class PostgreSQL(Database):
     def _unseen(
         self, insert: Callable[[Sequence[Row]], Written], rows: Sequence[Row]
     ) -> list[Written]:
-        """Insert the rows at REPEATABLE READ, and return the results of the calls to ``insert``.
+        """Call ``insert(rows)`` at REPEATABLE READ, skipping duplicates that the snapshot cannot see.
 
         At this level, a duplicate that was committed after the transaction's snapshot causes a
         serialization failure. The insert therefore runs in a savepoint. If it fails, the rows are
-        inserted one by one and the duplicates are skipped.
+        inserted one by one. Return the results of the calls to ``insert`` that succeeded.
         """
         try:
             with atomic(using=self.alias):
@@ -630,7 +630,7 @@ class PostgreSQL(Database):
         return rows
 
     def _isolation(self) -> list[str]:
-        """Return the statement that sets READ COMMITTED, unless a transaction is already open.
+        """Return a list with the statement that sets READ COMMITTED, or [] inside ``atomic()``.
 
         A claim needs this level to see the leases of the claim that it waited for.
         """
@@ -638,11 +638,12 @@ class PostgreSQL(Database):
         return ["SET TRANSACTION ISOLATION LEVEL READ COMMITTED"] if is_first else []
 
     def _calls_before_claim(self, limits: Limits) -> list[str]:
-        """Return the statements that apply a claim's settings and take the claim lock.
+        """Return the SQL to run before a claim, as a list of at most one statement.
 
-        Only one relay at a time may claim ordered messages, because a relay cannot see another
-        relay's uncommitted leases. The lock is taken in a separate statement, so that the claim's
-        snapshot is newer than the lock.
+        Outside ``atomic()``, the statement sets timeouts and planner options. Unless all topics are
+        unordered, it also takes the lock that lets one relay claim at a time, because a relay
+        cannot see another relay's uncommitted leases. The statement is separate from the claim, so
+        that the claim's snapshot is newer than the lock.
         """
         calls = []
         if not compat.in_atomic_block(self.connection):
@@ -673,9 +674,10 @@ class PostgreSQL(Database):
             yield cursor
 
     def _as_prepared(self, statements: Sequence[str]) -> Sequence[str]:
-        """Return the commands that run the statements as prepared statements, if that is possible.
+        """Return the PREPARE and EXECUTE commands that run the statements as prepared statements.
 
-        Like LISTEN, prepared statements need a direct connection to the server.
+        Return the statements unchanged if they cannot be prepared, for example behind a connection
+        pooler or if ``OUTBOX["WAKEUP"]`` is ``"poll"``.
         """
         if not self._uses_prepared:
             return statements
@@ -689,9 +691,9 @@ class PostgreSQL(Database):
         return self.supports_notify and outbox_settings().wakeup != "poll"
 
     def _disable_prepared(self) -> bool:
-        """Stop using prepared statements on this connection.
+        """Stop using prepared statements on this connection, and log a warning.
 
-        Return False if they were already off.
+        Return True, or return False without logging if they were already off.
         """
         if not self._prepared.give_up(self.connection.connection):
             return False

@@ -60,7 +60,8 @@ class PreparedStatements:
         """Return the PREPARE and EXECUTE commands to send instead of the statements.
 
         The commands take the same parameters in the same order. Call ``mark_prepared()`` after all
-        of them have succeeded.
+        of them have succeeded. After ``give_up()`` for this connection, the statements are returned
+        unchanged.
         """
         session = self._sessions.setdefault(connection, _Session())
         if session.is_given_up:
@@ -79,7 +80,7 @@ class PreparedStatements:
     def give_up(self, connection: Any) -> bool:
         """Stop preparing statements on this connection.
 
-        Return False if that was already the case.
+        Return False if preparing had already been stopped, and True otherwise.
         """
         session = self._sessions.setdefault(connection, _Session())
         was_preparing, session.is_given_up = not session.is_given_up, True

@@ -15,9 +15,9 @@ class MongoDBConfig(AppConfig):
     verbose_name = _("Transactional outbox in MongoDB")
 
     def ready(self) -> None:
-        """Install the signal receivers and wrappers for MongoDB.
+        """Connect signal receivers and patch django-mongodb-backend to support this package's models.
 
-        Other databases are not affected.
+        SQL databases are not affected.
         """
         from django_outbox.mongodb import documents, sessions  # They import models.
 

@@ -172,11 +172,14 @@ class MongoDB(Database):
             yield None
 
     def retrying(self, work: Callable[[], T]) -> T:
-        """Run ``work`` as one transaction, and retry it if it conflicts with another transaction.
+        """Call ``work`` and return its result, retrying if it conflicts with another transaction.
+
+        ``work`` must open its own transaction. If the caller has a transaction open, ``work`` runs
+        only once.
 
         A conflict for which a SQL database would wait is retried until the lock timeout has passed.
-        Other conflicts are retried only ``TRANSACTION_ATTEMPTS`` times, because each attempt may
-        have run a consumer's handler.
+        With other conflicts, ``work`` is called at most ``TRANSACTION_ATTEMPTS`` times, because
+        each call may have run a consumer's handler.
         """
         if self.is_in_transaction:
             return work()
@@ -431,7 +434,10 @@ class MongoDB(Database):
             return read_clock(self.alias)
 
     def _claimable(self, limits: Limits) -> Any:
-        """Return the pending messages that a relay may claim, whether or not they are due yet."""
+        """Return a queryset of the pending messages that match ``limits`` and are not leased or blocked.
+
+        It includes messages that are not due yet.
+        """
         free = self._queryset.pending().not_leased().filter(kind__in=limits.kinds)
         free = free.filter(selected(limits.topics), selected(limits.reachable))
         if limits.only:
@@ -589,8 +595,8 @@ _PROCESSED = ("topic", "aggregate_type", "aggregate_id", "sequence")
 def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str) -> UpdateOne:
     """Return an operation that inserts a document unless one matches the filter ``key``.
 
-    An existing document keeps its values. A new document gets a random id, unless ``values``
-    has one.
+    The new document gets the literal ``values``, the results of the MongoDB expressions in
+    ``computed``, and a random id unless ``values`` has one. An existing document keeps its values.
     """
     new = {"$literal": {"id": random.getrandbits(63), **values}}
     merged = {"$mergeObjects": [new, computed, "$$ROOT"]}
@@ -600,7 +606,8 @@ def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str
 def _within(most: int, sizes: Iterable[tuple[int, int]]) -> list[int]:
     """Return the ids of the first messages whose total size is at most ``most`` bytes.
 
-    The first message is always included, whatever its size.
+    ``sizes`` contains (row id, size) pairs. The first message is always included, whatever its
+    size.
     """
     ids: list[int] = []
     total = 0
@@ -659,7 +666,11 @@ def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
 
 
 def _hold(state: Any, key: str, token: str) -> bool:
-    """Acquire or renew the lock ``key`` for ``token``. Return False if it has another owner."""
+    """Acquire or renew the lock ``key`` for the owner ``token``, and return whether that succeeded.
+
+    It fails if another owner's lock has not expired. ``state`` is the collection that stores the
+    locks.
+    """
     is_free = {"$lte": [{"$ifNull": ["$until", "$$NOW"]}, "$$NOW"]}
     is_mine = {"$or": [is_free, {"$eq": ["$token", token]}]}
     until = {"$add": ["$$NOW", round(_LOCK_LEASE * 1000)]}

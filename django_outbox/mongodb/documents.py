@@ -136,7 +136,7 @@ class Numbers(NamedTuple):
 
 
 def take_numbers(connection: Any, count: int) -> Numbers:
-    """Reserve ``count`` consecutive integer ids for new outbox rows.
+    """Reserve ``count`` consecutive ids for new rows, and return the first id and the server's time.
 
     The ids are reserved outside the open transaction, so that transactions do not conflict over the
     counter. Ids increase like those of a SQL sequence. A transaction that has seen a committed
@@ -161,7 +161,11 @@ def take_numbers(connection: Any, count: int) -> Numbers:
 
 
 def defaults(model: Any, connection: Any) -> dict[str, Any]:
-    """Return each column's default value as stored in MongoDB, except the id and "now" defaults."""
+    """Return the default value of each of the model's columns, in the form that MongoDB stores.
+
+    A column without a default gets None. The primary key and the columns that default to the
+    current time are left out.
+    """
     return {
         field.column: field.get_db_prep_save(_default(field), connection)
         for field in model._meta.local_concrete_fields
@@ -181,7 +185,10 @@ def _default(field: Any) -> Any:
 
 
 def fill_in(sender: type[Model], instance: Any, using: str, **kwargs: Any) -> None:
-    """Set the id and the database defaults of a new instance. This is a ``pre_save`` receiver."""
+    """Set the id and the database defaults of a new instance before it is saved to MongoDB.
+
+    This is a ``pre_save`` receiver. It does nothing on other databases.
+    """
     connection: Any = connections[using]
     if connection.vendor != "mongodb" or not instance._state.adding:
         return

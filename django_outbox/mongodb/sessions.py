@@ -81,9 +81,10 @@ def durable_write_concern(connection: Any) -> WriteConcern:
 
 
 def _start_transaction(connection: Any, start: Callable[[Any], None]) -> None:
-    """Start a transaction that runs on the primary and survives a failover.
+    """Start a transaction that runs on the primary and survives a failover, unless one is open.
 
-    The backend passes no options, so pymongo would use those of the client, which may be weaker.
+    ``start`` is django-mongodb-backend's own method. It passes no options, so pymongo would use
+    those of the client, which may be weaker.
     """
     if compat.session_of(connection) is not None:
         return
@@ -105,11 +106,11 @@ def _start_transaction(connection: Any, start: Callable[[Any], None]) -> None:
 
 
 def _commit(connection: Any, commit: Callable[[Any], None]) -> None:
-    """Commit the transaction, and repeat the commit while its result is unknown.
+    """Commit the transaction, and try up to three times if MongoDB reports the result as unknown.
 
     Repeating a commit is safe, because the server applies it only once. If the commit fails, end
-    the session. The backend would otherwise keep the session, and every later ``atomic()`` block in
-    this thread would write without a transaction.
+    the session and raise the error. The backend would otherwise keep the session, and every later
+    ``atomic()`` block in this thread would write without a transaction.
     """
     session, deadline = compat.session_of(connection), monotonic() + _COMMIT_SECONDS
     for attempt in range(1, _COMMIT_ATTEMPTS + 1):

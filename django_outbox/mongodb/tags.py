@@ -30,9 +30,10 @@ def install() -> None:
 
 
 class _Inserted:
-    """A stand-in for an encrypted field during an insert, which hands the backend only literals.
+    """A stand-in for an encrypted field during an insert on MongoDB, which prepares only literals.
 
-    The backend would reject the expression with an error that shows the plaintext values in it.
+    django-mongodb-backend cannot insert a query expression, and its error would show the plaintext
+    values in that expression.
     """
 
     def __init__(self, field: EncryptedField) -> None:

@@ -24,10 +24,10 @@ def parked_deliveries(alias: str) -> DeliveryQuerySet:
 
 
 def park_deliveries(database: Database, lane: Q) -> int:
-    """Hide a chunk of the due deliveries of paused topics from claims, and return their number.
+    """Hide due deliveries of paused topics from workers, and return how many were hidden.
 
-    Their due time is moved far into the future. ``lane`` is a filter for one destination, task
-    queue and priority.
+    Their due time is moved far into the future. One call inspects only the first ``CHUNK`` due
+    deliveries that match ``lane``, which is a filter for one destination, task queue and priority.
     """
     due = Delivery.objects.using(database.alias).filter(lane, is_movable(parks=True))
 
@@ -42,9 +42,10 @@ def park_deliveries(database: Database, lane: Q) -> int:
 
 
 def restore_deliveries(database: Database, paused: TopicSelection) -> int:
-    """Give a chunk of deliveries their due time back if their topic is no longer in ``paused``.
+    """Restore the due time of deliveries that a pause has hidden, if their topic is not in ``paused``.
 
-    Return their number. A transaction must be open.
+    One call restores at most ``CHUNK`` deliveries, and returns their number. A transaction must be
+    open.
     """
     if database.vendor == "mongodb":
         return 0

@@ -37,8 +37,10 @@ class Row(NamedTuple):
     is_parked: bool
 
     def waits_for(self, other: Row) -> bool:
-        """Return whether this message must be published after ``other``, which has the same
-        aggregate.
+        """Return whether this message must be published after ``other``, a message of the same aggregate.
+
+        Messages that have been attempted come first, ordered by id. The others follow, ordered by
+        due time and then by id.
         """
         if self.was_tried:
             return other.was_tried and other.id < self.id
@@ -57,9 +59,10 @@ def rows_of(messages: QuerySet[Any]) -> list[Row]:
 
 
 def held_back(alias: str, rows: Sequence[Row], paused: TopicSelection) -> set[int]:
-    """Return the ids of the messages that a pause blocks.
+    """Return the ids of the messages in ``rows`` that a pause blocks.
 
-    These have a paused topic, or must wait for a paused message of the same aggregate.
+    A message is blocked if its topic is in ``paused``, or if it must wait for a paused message of
+    the same aggregate.
     """
     unordered = outbox_settings().routes.topics_by_ordering(Ordering.NONE)
     held = {row.id for row in rows if row.topic in paused}

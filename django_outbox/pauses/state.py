@@ -57,7 +57,7 @@ class Paused:
 
 
 def read_pauses(alias: str) -> Paused:
-    """Return what is paused now, with one query."""
+    """Return the topics, consumers and queues that are paused now in the database ``alias``."""
     rows = Pause.objects.using(alias).with_is_active().order_by("id")
     found = list(rows.values_list("id", "kind", "name", "topics", "is_active", named=True))
     active = [each for each in found if each.is_active]
@@ -88,7 +88,8 @@ def locked_pauses(database: Database) -> Iterator[Paused]:
 def lock_matching(rows: QuerySet[Any], ids: Collection[int], condition: Q) -> QuerySet[Any]:
     """Lock the rows with these ids, and return a queryset of those that meet ``condition``.
 
-    Rows that other transactions have locked are left out.
+    Rows that other transactions have locked are left out. On a database without SKIP LOCKED, such
+    as SQLite, the rows are only filtered.
     """
     # The condition is only a column here. In a WHERE clause, it could make the planner scan the whole backlog.
     matches = Case(When(condition, then=True), default=False, output_field=BooleanField())
@@ -112,7 +113,7 @@ def is_movable(*, parks: bool) -> Q:
 
 
 class PauseWatch:
-    """Remembers what is paused, so that a loop queries the database at most once a second."""
+    """A cache of what is paused, so that a loop needs to query the database only once a second."""
 
     def __init__(self, alias: str | None = None) -> None:
         """Watch the pauses in the database ``alias``. The default is the outbox's database."""
@@ -130,10 +131,10 @@ class PauseWatch:
         self._read_again_at = 0.0
 
     def current(self) -> Paused:
-        """Return what is paused, from the cache or, if that is older than a second, from the
-        database.
+        """Return what is paused, from the cache or, if that is older than a second, from the database.
 
-        Database errors are raised, and the next call then tries again.
+        If the table of pauses does not exist yet, nothing is paused. Other database errors are
+        raised, and the next call then tries again.
         """
         if monotonic() >= self._read_again_at:
             try:
@@ -146,7 +147,7 @@ class PauseWatch:
         return self.paused
 
     def current_or_last(self) -> Paused:
-        """Return what is paused, or the last result if the database is unavailable."""
+        """Return what is paused, or the last known state if reading it raises a database error."""
         began = monotonic()
         try:
             return self.current()

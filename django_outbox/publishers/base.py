@@ -38,8 +38,10 @@ class Outcome(Enum):
     No attempt is counted, and the publisher's circuit breaker opens.
     """
     POSTPONED = auto()
-    """This message has to wait, for example for a database or a key provider that is down, while other messages
-    can be published: it is due again after a delay, and no attempt is counted."""
+    """This message has to wait, for example for a key provider that is down, but others need not.
+
+    The message is due again after a delay, and no attempt is counted.
+    """
 
 
 #: The values of ``Receipt.cause`` that get no metric label of their own. Metrics and signals report
@@ -149,9 +151,10 @@ class Publisher(Protocol):
 
 
 def creates_deliveries(publisher: object) -> bool:
-    """Return whether the publisher creates deliveries, which refer to the messages in the outbox.
+    """Return whether the publisher writes delivery rows to the database instead of sending messages.
 
-    Such a publisher writes a whole batch atomically and keeps its order, so it needs no sub-batches.
+    The relay passes a whole batch to such a publisher in one call, because the publisher keeps the
+    order of the messages itself.
     """
     return getattr(publisher, "creates_deliveries", False)
 
@@ -197,7 +200,7 @@ logger = logging.getLogger(__name__)
 def unexpected_error(
     alias: str, error: BaseException, messages: Sequence[Message]
 ) -> list[Receipt]:
-    """Log the traceback and return a ``BROKER_DOWN`` receipt for each message.
+    """Log an exception from the publisher ``alias``, and return a ``BROKER_DOWN`` receipt per message.
 
     It is unknown which messages were sent, so all of them will be sent again. The receipts name
     only the exception's class, because its message may contain personal data.

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 
 class Broker(Protocol):
-    """One configured broker.
+    """The interface for managing and reading the queues of one configured broker.
 
-    Any method or property raises ``ImproperlyConfiguredOutbox`` if the broker's settings are
+    A method or property may raise ``ImproperlyConfiguredOutbox`` if the broker's settings are
     invalid.
     """
 
@@ -52,10 +52,10 @@ class Broker(Protocol):
         """Return the queues that are configured for this broker."""
 
     def declare(self, *, dry_run: bool) -> Iterator[Finding[object]]:
-        """Create missing queues, exchanges, bindings or Kafka topics in the broker.
+        """Create missing queues, exchanges, bindings or Kafka topics, and yield the result for each.
 
-        Existing ones are compared with the settings. Raise ``BrokerUnavailable`` if the broker
-        cannot be reached.
+        Existing ones are compared with the settings. With ``dry_run``, nothing is created. Raise
+        ``BrokerUnavailable`` if the broker cannot be reached.
         """
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
@@ -72,7 +72,11 @@ class Broker(Protocol):
         prefetch: int,
         on_turn: Callable[[], object],
     ) -> Worker:
-        """Return a worker for these queues that calls the named consumers, or all consumers.
+        """Return a worker that passes the messages of these queues to the named consumers.
+
+        If ``consumers`` is empty, the worker calls all consumers that read the queues. ``prefetch``
+        is the number of messages to fetch in advance, and ``on_turn`` is called on each iteration
+        of the worker's loop.
 
         Raise ``UnknownConsumer`` if a name is not registered.
         """
@@ -90,19 +94,23 @@ class Broker(Protocol):
         return None
 
     def destination(self, consumer: str, queue: str) -> AbstractContextManager[Destination]:
-        """Return a context manager that yields a ``Destination`` for replaying messages to one
-        consumer.
+        """Return a context manager that yields a ``Destination`` for replaying messages to one consumer.
 
-        The messages are sent only to the consumer's queue, or to ``queue`` if it is given.
+        The messages are sent only to ``queue`` or, if that is empty, to the consumer's own queue.
 
-        Raise ``NoQueueOfConsumer`` if the consumer's queue cannot be determined.
+        Raise ``NoQueueOfConsumer`` if the consumer's queue cannot be determined, or if the broker
+        does not support such a replay, like Kafka.
         """
 
     def connector_target(self, routes: Routes) -> ConnectorTarget:
         """Return the settings that Debezium needs to publish these routes like the publisher does."""
 
     def connector_findings(self, routes: Routes) -> Sequence[Requirement]:
-        """Ask the broker whether Debezium can publish these routes to it. Raises ``BrokerUnavailable``."""
+        """Check that Debezium can publish these routes to the broker, and return the results.
+
+        The default implementation checks nothing and returns no results. Others raise
+        ``BrokerUnavailable`` if the broker cannot be reached.
+        """
         return ()
 
 
@@ -233,7 +241,7 @@ class Finding(Generic[Item]):
 
     @property
     def is_bad(self) -> bool:
-        """Return whether the result is a problem that an operator must fix."""
+        """Return whether the item conflicts with the settings, or the broker refused to create it."""
         return self.state in {State.CONFLICT, State.REFUSED}
 
 

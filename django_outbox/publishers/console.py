@@ -24,7 +24,7 @@ class ConsolePublisher(InProcessPublisher):
         self._given: TextIO | None = options.get("STREAM")
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Print each message. If the stream is not writable, report the broker as down."""
+        """Print and confirm each message. If writing fails, the message's outcome is ``BROKER_DOWN``."""
         return [self._receipt(message) for message in messages]
 
     def probe(self) -> str:
@@ -33,7 +33,7 @@ class ConsolePublisher(InProcessPublisher):
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """Check that ``STREAM`` is writable and that no other option is set."""
+        """Return a ``(problem, hint)`` pair for each unknown option and for an unwritable ``STREAM``."""
         problems = super().check(alias, options)
         if not hasattr(options.get("STREAM", sys.stdout), "write"):
             problems.append(

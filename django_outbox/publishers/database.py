@@ -50,7 +50,11 @@ class DatabasePublisher(InProcessPublisher):
             raise ImproperlyConfiguredOutbox(" ".join(_wrong_choice(alias)))
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Create the deliveries of all messages in one transaction, in the order of the messages."""
+        """Create the deliveries of all messages in one transaction, and return a receipt per message.
+
+        The deliveries keep the order of the messages. If they cannot be written, every receipt has
+        the outcome ``BROKER_DOWN``.
+        """
         try:
             stored = store_for(fan_out_alias()).destinations(DestinationKind.CONSUMER)
             by_topic = {
@@ -85,7 +89,10 @@ class DatabasePublisher(InProcessPublisher):
 
 
 def fan_out_failed(error: Exception, messages: Sequence[Message]) -> list[Receipt]:
-    """Return the receipts for messages whose deliveries could not be written. No attempt is counted."""
+    """Return a ``BROKER_DOWN`` receipt for each message, because its deliveries could not be written.
+
+    The relay counts no attempt for this outcome.
+    """
     reason = _reason(error)
     return [Receipt(message.id, Outcome.BROKER_DOWN, reason) for message in messages]
 

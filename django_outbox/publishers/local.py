@@ -62,12 +62,15 @@ class LocalPublisher(InProcessPublisher):
             raise ImproperlyConfiguredOutbox(" ".join(_wrong_choice(alias)))
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Call the consumers of each message one after another, each in its own transaction."""
+        """Call the consumers of each message one after another, and return a receipt per message.
+
+        If one consumer fails, the others are still called.
+        """
         return [self._receipt(message) for message in messages]
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """Check that ``WITHOUT_CONSUMER`` is valid and that no other option is set."""
+        """Return a ``(problem, hint)`` pair for each unknown option and for a bad ``WITHOUT_CONSUMER``."""
         problems = super().check(alias, options)
         if options.get(_OPTION, "reject") not in _CHOICES:
             problems.append(_wrong_choice(alias))

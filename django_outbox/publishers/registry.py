@@ -62,7 +62,8 @@ def lease_problems(
     """Return a ``(problem, hint)`` pair for each publisher that may be too slow for the lease.
 
     The relay may call ``publish()`` at any time in the first half of the lease, so ``publish()``
-    must not take longer than half of the lease.
+    must not take longer than half of the lease. Publishers without ``longest_publish`` are not
+    checked.
     """
     found = []
     for alias, publisher in publishers.items():
@@ -109,10 +110,11 @@ _TOPOLOGY_BROKER: Final = "django_outbox.rabbitmq.broker.RabbitMQBroker"
 
 
 def all_brokers() -> list[Broker]:
-    """Return the broker of ``OUTBOX["TOPOLOGY"]`` and of each publisher that has its own queues.
+    """Return the RabbitMQ broker of ``OUTBOX["TOPOLOGY"]``, then those of other publishers (Kafka).
 
-    This imports client libraries but does not connect. Raise ``ImproperlyConfiguredOutbox`` if the
-    settings are invalid.
+    The first broker is included even if it is not configured. This function imports client
+    libraries but does not connect. Raise ``ImproperlyConfiguredOutbox`` if the settings are
+    invalid.
     """
     brokers: list[Broker] = [import_string(_TOPOLOGY_BROKER)()]
     for alias in outbox_settings().publishers:
@@ -128,16 +130,19 @@ def all_brokers() -> list[Broker]:
 def configured_brokers() -> list[Broker]:
     """Return the brokers that have connection settings.
 
-    If there are none, return the ``TOPOLOGY`` broker, whose errors name the missing setting.
+    If there are none, the list contains only the broker of ``OUTBOX["TOPOLOGY"]``. Using that
+    broker then raises an error that names the missing setting.
     """
     brokers = all_brokers()
     return [each for each in brokers if each.is_configured] or brokers[:1]
 
 
 def broker_of(alias: str) -> Broker | None:
-    """Return the broker of a publisher, or None if the publisher has no broker class.
+    """Return the object that manages the queues of the publisher ``alias``.
 
-    Raise ``ImproperlyConfiguredOutbox`` or ``ImportError`` if the settings are invalid.
+    Return None if the alias is unknown or the publisher's class has no ``outbox_broker``, like the
+    local publisher. Raise ``ImproperlyConfiguredOutbox`` or ``ImportError`` if the settings are
+    invalid.
     """
     path = _broker_class(alias)
     return import_string(path)(alias) if path else None
@@ -162,7 +167,8 @@ def receiver_for(
     :param consumers: The names of the consumers to call. The default is all consumers.
     :param prefetch: How many messages to fetch in advance for each queue or partition.
     :param publisher: The alias of the publisher whose broker has the queues. The default is the
-        broker of ``OUTBOX["TOPOLOGY"]``, or else that of the ``default`` publisher.
+        broker of ``OUTBOX["TOPOLOGY"]`` if that setting has a ``URL``, and otherwise that of the
+        ``default`` publisher.
     :param on_turn: A function that is called on each iteration of the worker's loop.
     :raises ImproperlyConfiguredOutbox: If the settings are invalid.
     :raises UnknownConsumer: If a name in ``consumers`` is not registered.

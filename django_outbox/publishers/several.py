@@ -68,8 +68,9 @@ class SeveralPublishers(InProcessPublisher):
 def combine(name: str, publishers: Mapping[str, Publisher]) -> Publisher:
     """Return one publisher that passes each message to all of these publishers, given by alias.
 
-    If several aliases refer to the same publisher object, as they do in ``Outbox.drain()``, that
-    object gets each message only once.
+    ``name`` becomes the alias of the combined publisher. If several aliases refer to the same
+    publisher object, as they do in ``Outbox.drain()``, that object gets each message only once. If
+    there is only one object, it is returned itself.
     """
     distinct: dict[str, Publisher] = {}
     for alias, publisher in publishers.items():
@@ -82,7 +83,8 @@ def _common_receipt(receipts: Sequence[Receipt]) -> Receipt:
     """Return the receipt for a message, given the receipts of all publishers of its route.
 
     Publishers that report the message as unroutable are ignored, unless all of them do. The message
-    is confirmed if all the other publishers have confirmed it.
+    is confirmed if all the other publishers have confirmed it. Otherwise the result is the first
+    ``BROKER_DOWN`` receipt, or else the first other failure.
     """
     wanted = [each for each in receipts if not each.is_unroutable]
     if not wanted:
