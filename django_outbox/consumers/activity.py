@@ -114,7 +114,11 @@ class Activity:
             self._of((queue, consumer))
 
     def set_connected(self, is_connected: bool, problem: str = "") -> None:
-        """Record whether the worker can receive messages. A change is reported immediately."""
+        """Record whether the worker can receive messages, and in ``problem`` why it cannot.
+
+        A heartbeat is triggered at once if the connection state changes, or a problem begins or
+        ends.
+        """
         is_new = is_connected != self.is_connected or bool(problem) != bool(self.problem)
         self.is_connected, self.problem = is_connected, shortened(problem, _ERROR_LENGTH)
         if is_new:
@@ -159,7 +163,10 @@ class Activity:
                 counters.cause, counters.error = cause, error
 
     def reports(self) -> list[Report]:
-        """Return a report for each queue and consumer, and start the next measuring period."""
+        """Return the current statistics, as one ``Report`` for each pair of queue and consumer.
+
+        Each call resets the measurement of how long messages waited (``Report.wait``).
+        """
         now = monotonic()
         with self._lock:
             self._reported_at = now

@@ -26,8 +26,10 @@ _hook: ContextVar[tuple[str, Hook] | None] = ContextVar("django_outbox_commit_ho
 
 @contextmanager
 def before_commit(consumer: str, hook: Hook) -> Iterator[None]:
-    """Within the block, call ``hook`` just before each transaction of this consumer's handler
-    commits.
+    """Within the block, call ``hook`` just before each transaction of this consumer commits.
+
+    ``hook`` receives the transaction's messages and its database alias. If it raises, the
+    transaction is rolled back.
     """
     token = _hook.set((consumer, hook))
     try:

@@ -83,7 +83,10 @@ class DeadLetterStore(Protocol):
     """
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return the dead-letter queues of the named queues, or of all queues if none are named."""
+        """Return the names of the dead-letter queues that belong to the consumed queues ``names``.
+
+        If ``names`` is empty, return those of all queues in the broker's settings.
+        """
         ...
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
@@ -97,11 +100,14 @@ class DeadLetterStore(Protocol):
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Call ``decide`` for each dead letter, oldest first, and apply the returned decision.
+        """Call ``decide`` for each dead letter in ``queue``, oldest first, and apply its decision.
 
-        At most ``most`` dead letters are read. Reading never loses a message. A requeued message is
-        removed only after the broker has confirmed its copy, so at worst it is in both queues.
-        Messages that are dead-lettered during the scan are left for the next scan.
+        At most ``most`` dead letters are read, or all if it is None. The returned ``Visit`` counts
+        how many were read, requeued and discarded.
+
+        Reading never loses a message. A requeued message is removed only after the broker has
+        confirmed its copy, so at worst it is in both queues. Messages that are dead-lettered during
+        the scan are left for the next scan.
         """
         ...
 
@@ -120,9 +126,7 @@ class TakenLetter:
     identity: bytes = field(repr=False)
     """Bytes that identify the dead letter, so that it is stored only once if it is redelivered."""
     may_recur: bool
-    """Whether the same ``identity`` can appear again because the message was requeued and failed
-    again.
-    """
+    """Whether a later dead letter can have the same ``identity``, after a requeue and a new failure."""
 
     @property
     def size(self) -> int:
@@ -147,16 +151,14 @@ class MovableStore(Protocol):
         """Move dead letters from a queue of the broker to the database, and return the counts.
 
         ``keep`` stores them in the database. Only those that it has stored are removed from the
-        broker.
+        broker. The method ends early once ``is_stopped()`` returns True.
 
         One call may move only some of them, or none if another process is reading the queue.
         """
         ...
 
     def restore(self, raw: RawLetter) -> DeadLetter:
-        """Rebuild a ``DeadLetter`` from the data that was stored in the database, without
-        connecting.
-        """
+        """Rebuild a ``DeadLetter`` from its data in the database, without contacting the broker."""
         ...
 
     def returning(self, queue: str) -> AbstractContextManager[SendBack]:
@@ -168,11 +170,13 @@ class MovableStore(Protocol):
 
 
 class SeveralStores:
-    """The dead letters of several brokers, by publisher alias. Create one for each command or request.
+    """A ``DeadLetterStore`` that combines the stores of several brokers, given by publisher alias.
 
     If several brokers have a queue of the same name, the first broker's queue keeps that name and
     the others are listed as ``alias:name``. The methods accept that form for any queue. A name that
     is not in any broker's settings is looked up on the first broker.
+
+    Create an instance for each command or request, because it remembers which brokers were down.
     """
 
     def __init__(self, stores: Mapping[str, DeadLetterStore]) -> None:
@@ -185,13 +189,19 @@ class SeveralStores:
                 self.places[f"{alias}:{queue}" if queue in self.places else queue] = alias, queue
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return the dead-letter queues of all brokers, or those that belong to the given names."""
+        """Return the names of the dead-letter queues that belong to the consumed queues ``names``.
+
+        If ``names`` is empty, return all dead-letter queues of all brokers.
+        """
         if not names:
             return tuple(self.places)
         return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """Return the number of dead letters in each queue, or None if the queue's broker is down."""
+        """Return the number of dead letters in each queue.
+
+        The number is None if the queue does not exist, may not be read, or its broker is down.
+        """
         places = {name: self._place(name) for name in queues}
         numbers: dict[str, int | None] = dict.fromkeys(queues)
         for alias, store in self._stores.items():
@@ -204,9 +214,9 @@ class SeveralStores:
     def visit(
         self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
     ) -> Visit:
-        """Call ``decide`` for each dead letter in the queue, on whichever broker has that queue.
+        """Call ``DeadLetterStore.visit()`` on the broker that has ``queue``, and return its counts.
 
-        If that broker is down, raise an error. The other brokers remain usable.
+        If that broker is down, raise an ``OutboxError``. The other brokers remain usable.
         """
         alias, name = self._place(queue)
         if alias not in self._outages:
@@ -253,8 +263,11 @@ def letter_of(
 ) -> DeadLetter:
     """Build a ``DeadLetter`` from a message that was read from a dead-letter queue.
 
-    The keyword arguments are what the broker recorded about the message. Headers that a consumer
-    added take precedence over them.
+    ``decode`` parses the message, which gives its id and topic. If it raises ``MalformedMessage``,
+    they are derived from ``broker_id``, ``topic``, the headers and the body instead.
+
+    ``reason``, ``queue`` and ``time`` are the broker's record of why, from which queue and when the
+    message was dead-lettered. Headers that a consumer added take precedence over them.
     """
     try:
         message = decode()

@@ -90,10 +90,11 @@ def deliver_batch(
     in_order: bool = False,
     stop_at_dead: bool = False,
 ) -> list[Disposition]:
-    """Process the messages with a batch consumer, and return one disposition per message.
+    """Process the messages with a batch consumer, and return their dispositions in the same order.
 
-    With ``in_order``, processing stops at the first message that must be redelivered. The messages
-    after it get no disposition. With ``stop_at_dead`` too, it also stops at a dead letter.
+    With ``in_order``, processing stops at the first message that must be redelivered, so the result
+    can be shorter than ``messages``. With ``stop_at_dead`` too, processing also stops at the first
+    message that must be dead-lettered.
     """
     report = partial(report_failure, consumer)
     results = process_batch(
@@ -106,7 +107,11 @@ def deliver_batch(
 
 
 def attempt(consumer: Consumer, message: Message) -> Result:
-    """Process the message once. If the handler raises, report and return the failure."""
+    """Process the message with ``process_once``, and return its ``Processed`` result.
+
+    An exception is logged, sent in the ``consumer_failed`` signal, and returned as a ``Failed``.
+    Only ``KeyboardInterrupt`` is raised.
+    """
     try:
         return process_once(consumer, message)
     except BaseException as error:
@@ -118,9 +123,10 @@ def attempt(consumer: Consumer, message: Message) -> Result:
 
 
 def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition:
-    """Decide whether to acknowledge, retry, postpone or dead-letter a message after an attempt.
+    """Return whether to acknowledge, retry, postpone or dead-letter a message after an attempt.
 
-    The consumer's retry policy is applied to ``result``. The decision is logged and returned.
+    The consumer's retry policy is applied to ``result``. A failure is also stored for the admin,
+    and a retry is logged. The caller must apply the decision.
     """
     if isinstance(result, Processed):
         if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
@@ -149,9 +155,11 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
 
 
 def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
-    """Return the disposition of a message whose topic no consumer handles.
+    """Return whether to retry or dead-letter a message whose topic no consumer handles.
 
-    In an ordered queue, the message is not retried, because it would block later messages.
+    The message is retried up to ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``, because a deployment may
+    add a consumer. If its queue is ordered (``is_ordered``), it is dead-lettered at once, because
+    it would block later messages. The failure is stored for the admin.
     """
     reason = f"topic {message.topic!r} is handled by no consumer of this queue"
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
@@ -177,7 +185,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
 
 
 def retry_policy(consumer: Consumer) -> RetryPolicy:
-    """Return the consumer's maximum number of attempts and its retry delays."""
+    """Return the consumer's maximum attempts and retry delays, by default from the settings."""
     policy = outbox_settings().consumers.retry
     if consumer.max_attempts is None and not consumer.retry:
         return policy
@@ -259,9 +267,15 @@ class AttemptRecord:
     """
 
     def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
-        """Return the number and the outcome of an earlier attempt that started but did not finish.
+        """Return the number and the result of an earlier attempt that started but did not finish.
 
-        Return None if there is no such attempt, in which case the message can be handled.
+        The result is ``DUPLICATE`` if all consumers have processed the message, a postponement if
+        another worker may still be processing it, and otherwise ``PROCESS_ENDED``. Return None if
+        there is no such attempt, in which case the message can be handled.
+
+        ``max_attempts`` is the number of the last allowed attempt. If that attempt is unfinished, a
+        consumer with ``mode="seen"`` is assumed to be running until ``CONSUMER_TIMEOUT`` has
+        passed.
         """
         with self._in_tenant() as is_active:
             return self._unfinished(max_attempts) if is_active else None
@@ -408,13 +422,16 @@ def process_batch(
 ) -> list[Result]:
     """Process the messages with a batch consumer, and return their results in the same order.
 
-    The handler receives the messages that are not duplicates, in their original order and at most
-    ``declared.batch`` at a time. One call never contains messages of two tenants.
+    The handler receives the messages that are neither duplicates nor stale, in their original order
+    and at most ``declared.batch`` at a time. One call never contains messages of two tenants.
 
-    If the handler raises, the result of the failing message is a ``Failed``. If the database is
-    down, every message gets a ``Failed`` for which no attempt is counted. With ``in_order``, the
-    messages after the first one that must be redelivered are not processed and get no result.
-    With ``stop_at_dead`` too, the same applies after a message that is dead-lettered.
+    If the handler raises, the batch is split until the failing message is found. That message is
+    passed to ``on_failure``, and its result is a ``Failed``. If the database is down, the
+    unprocessed messages get a ``Failed`` for which no attempt is counted.
+
+    With ``in_order``, processing stops at the first message that must be redelivered, so there can
+    be fewer results than messages. With ``stop_at_dead`` too, processing also stops at the first
+    message that must be dead-lettered.
     """
     results: dict[int, Result] = {}
     for group in _by_tenant(messages, in_order=in_order):
@@ -525,7 +542,12 @@ class _Batch:
             self.process(received[start : start + size])
 
     def process(self, received: Sequence[_BatchItem]) -> None:
-        """Process the messages in one transaction. If that fails, process each half separately."""
+        """Process the messages in one transaction, and add their results to ``results``.
+
+        If that fails, process each half separately, until the failing message is found. If a
+        database or a key provider is down, all the messages get that failure as their result
+        instead.
+        """
         if self.is_over:
             return
         if self._outage:
@@ -606,9 +628,9 @@ class _Batch:
         return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
     def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
-        """Drop the outdated messages if the consumer has ``drop_stale``, and return the others.
+        """Return the messages that are not stale, or all of them if the consumer has no ``drop_stale``.
 
-        The highest sequence number of each aggregate is stored for later comparisons.
+        With ``drop_stale``, the highest sequence of each aggregate is stored for later comparisons.
         """
         if not self.declared.drop_stale or not new:
             return new

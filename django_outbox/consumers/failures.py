@@ -61,7 +61,8 @@ _inserts = count()
 def report_of(error: BaseException) -> ErrorReport:
     """Return an exception's class, location and traceback, for ``store_failure()``.
 
-    The traceback is left out if the settings would not allow storing it.
+    The traceback is empty unless the project has a default keyring with which to encrypt it, or
+    ``SHOW_ERROR_DETAILS`` allows storing it in plaintext.
     """
     __traceback_hide__ = True
     text = ""
@@ -73,9 +74,11 @@ def report_of(error: BaseException) -> ErrorReport:
 def store_failure(
     consumer: str, message: Message, failed: Failed, disposition: Disposition | None = None
 ) -> None:
-    """Record a failed attempt, after its transaction has ended. Errors are logged and never raised.
+    """Store a failed attempt as the consumer's latest failure for this message, for the admin.
 
-    ``disposition``: what happens to the message next, or None if the relay decides that.
+    Call this after the attempt's transaction has ended. ``disposition`` is what happens to the
+    message next, or None if the relay decides that. A failure that a database outage caused is not
+    stored. An error while storing is logged instead of raised.
     """
     __traceback_hide__ = True
     if failed.cause is Cause.OUTAGE:
@@ -173,7 +176,10 @@ def has_keyring() -> bool:
 
 
 def encrypted_traceback(row: StoredFailure, text: str) -> dict[str, str]:
-    """Encrypt a traceback with the primary key, so that it can be decrypted only in this row."""
+    """Encrypt the traceback ``text``, and return the value for the column ``row.traceback``.
+
+    The default keyring's primary key is used. The value cannot be decrypted in another row.
+    """
     __traceback_hide__ = True
     value = json.dumps(text, ensure_ascii=False)
     return {_ENCRYPTED: seal_member(value, keyring=keyring(), **_place(row))}

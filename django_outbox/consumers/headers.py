@@ -38,7 +38,7 @@ def dead_letter_headers(reason: str, queue: str, cause: str = "") -> dict[str, s
 
 
 def failed_attempts(headers: Mapping[str, Any]) -> int:
-    """Return the number of failed attempts that is recorded in the message's headers."""
+    """Return the number of failed attempts in the message's headers, or 0 if there is no valid one."""
     attempts = headers.get(ATTEMPTS)
     return attempts if isinstance(attempts, int) and 0 <= attempts < 2**31 else 0
 
@@ -49,7 +49,7 @@ def has_poison_mark(headers: Mapping[str, Any]) -> bool:
 
 
 def still_to_wait(headers: Mapping[str, Any]) -> timedelta:
-    """Return the part of the retry delay that remains, according to the message's headers.
+    """Return the part of the retry delay that remains according to the message's headers, or zero.
 
     A part remains if the delay was longer than the message could wait in the broker's wait queue.
     """

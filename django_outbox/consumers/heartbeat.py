@@ -91,7 +91,10 @@ class _Heartbeat:
         self._wake.set()
 
     def remove(self, activity: Activity) -> bool:
-        """Stop reporting a worker, unless it is the last one. Return whether others are left."""
+        """Remove a worker's statistics from the heartbeats, and return True.
+
+        If it is the last worker, keep them for the final heartbeat and return False.
+        """
         others = tuple(each for each in self._activities if each is not activity)
         if others:
             self._activities = others

@@ -1,7 +1,8 @@
 """The inbox, which records processed messages so that duplicates can be skipped.
 
-Every receiver calls ``process_once``. It inserts the inbox row, runs the handler, and commits both
-in one transaction. The receiver acknowledges the message after that commit.
+By default, ``process_once`` inserts the inbox row, runs the handler, and commits both in one
+transaction. Its caller acknowledges the message after that commit. With ``mode="seen"``, the
+message is recorded after the handler has returned.
 """
 
 from __future__ import annotations
@@ -79,9 +80,9 @@ def process_once(
 ) -> Processed:
     """Run a consumer's handler for a message, unless the consumer has already processed it.
 
-    The handler runs in ``atomic()`` on the consumer's database, unless the consumer has
-    ``mode="seen"``. If the handler raises, its changes are rolled back and the exception is
-    re-raised. A transaction that the caller has open remains usable.
+    The handler runs in ``atomic()`` on the consumer's database. If the handler raises, its changes
+    are rolled back and the exception is re-raised. A transaction that the caller has open remains
+    usable.
 
     If another worker is processing the same message, this function waits. It returns ``DUPLICATE``
     if the other worker commits, and runs the handler if that worker rolls back.
@@ -89,6 +90,9 @@ def process_once(
     If the database aborts the transaction, for example because of a deadlock, the handler is
     retried a few times, unless the caller has a transaction open. An error in an ``on_commit``
     callback is logged instead of raised, because the handler's changes are already committed.
+
+    For a consumer with ``mode="seen"``, this function opens no transaction around the handler, does
+    not wait for other workers and does not retry. It records the message after the handler returns.
 
     :param consumer: The consumer, or its name.
     :param message: The received message.
@@ -114,7 +118,8 @@ def process_once(
 def process(declared: Consumer, message: Message) -> Processed:
     """Process a message like ``process_once``, but without notifying metrics and tracing.
 
-    The message must come from ``Message.identified()``, and its tenant must be active.
+    ``declared`` is the consumer. The message must come from ``Message.identified()``, and its
+    tenant must be active.
     """
     row = inbox_row(message)
     if declared.keeps_inbox:
@@ -169,10 +174,10 @@ def _process_in_transaction(
 
 
 def handle(declared: Consumer, message: Message) -> None:
-    """Validate and decrypt the payload, and call the handler inside ``handling()``.
+    """Validate the payload, decrypt it unless the consumer has ``open=False``, and call the handler.
 
-    Errors from ``read_message`` are not caught. Each handler gets its own copy of the payload, so
-    its changes to the payload do not affect other handlers.
+    The handler runs inside ``handling()`` and gets its own copy of the payload, so its changes to
+    the payload do not affect other handlers. No exception is caught here.
     """
     message = read_message(message, open_sealed=declared.open).unread()
     with handling(declared.name, message):
@@ -180,7 +185,11 @@ def handle(declared: Consumer, message: Message) -> None:
 
 
 def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> None:
-    """Call the handler. Reject a message that repeatedly breaks the database connection."""
+    """Call the consumer's handler with ``argument``, which is one message or a list of them.
+
+    The handler's exception is re-raised. If the handler has lost its database connection too often
+    for one of ``messages``, ``RejectMessage`` is raised instead.
+    """
     try:
         declared.call(argument)
     except Exception as error:
@@ -280,11 +289,12 @@ _BEFORE_FIRST = -(2**63)
 
 
 def advance(alias: str, consumer: str, message: Message) -> bool:
-    """Store the message's sequence as the highest one of its aggregate. Return False if it is stale.
+    """Store the message's sequence as the highest that the consumer has seen for its aggregate.
 
-    A message is stale if the consumer has already seen the same or a higher sequence for the
-    aggregate. A message without a sequence or an aggregate is never stale. The ``AggregateCursor``
-    row is updated in the caller's transaction.
+    Return False and leave the stored sequence unchanged if the message is stale, which means that
+    the consumer has already seen the same or a higher sequence. Otherwise return True, also for a
+    message without a sequence or an aggregate. The ``AggregateCursor`` row is updated in the
+    caller's transaction.
     """
     if not _has_sequence(message):
         return True
@@ -297,10 +307,10 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
 
 
 def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[bool]:
-    """Return, for each message, whether its sequence is the highest so far for its aggregate.
+    """Store each aggregate's highest sequence, and return for each message False if it is stale.
 
-    The new highest sequences are stored. This is the same as calling ``advance`` for each message
-    in order, but needs only a fixed number of SQL statements.
+    The results are the same as from calling ``advance`` for each message in order, but only a few
+    SQL statements are needed.
 
     Rows are always created and locked in sorted order, so that two batches with common aggregates
     cannot deadlock.
@@ -358,8 +368,9 @@ def _move_cursor(alias: str, consumer: str, message: Message) -> bool:
 def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> None:
     """Create an ``AggregateCursor`` row for each aggregate that does not have one yet.
 
-    A new cursor starts below every sequence number. If an older cursor without a source exists for
-    the same aggregate id, the new cursor starts at that cursor's value.
+    A new row starts below every sequence number, with one exception. An event without an aggregate
+    type is tracked under its source. If a row with an empty type exists for the same aggregate id,
+    the new row starts at that row's sequence.
     """
     subjects = {each.aggregate_id for each in messages if each.source and not each.aggregate_type}
     noted = _without_source(alias, consumer, subjects) if subjects else {}
@@ -409,7 +420,7 @@ class InboxTable:
         return is_known or bool(processed_unbound(self.alias, consumer, [message]))
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
-        """Insert and commit the inbox row. Do nothing if the row already exists."""
+        """Insert the inbox row, in the caller's transaction if one is open. Skip it if it exists."""
         database = database_for(self.alias)
         with database.atomic():
             database.insert_new(consumer, (row,))
@@ -431,7 +442,10 @@ class InboxCache:
     keep: timedelta | None
 
     def contains(self, consumer: str, message: Message) -> bool:
-        """Return whether the cache still has the message. Raises ``PostponeMessage`` if the cache is down."""
+        """Return whether the cache records that the consumer has processed the message.
+
+        Raise ``PostponeMessage`` if the cache is down.
+        """
         ids = {message.id, message.unbound_id} - {None}
         try:
             return bool(self.cache.get_many([self._key(consumer, each) for each in ids]))
@@ -456,7 +470,11 @@ class InboxCache:
 
 
 def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
-    """Return the storage, table or cache, in which a consumer with this mode records messages."""
+    """Return the object through which a consumer with this mode records processed messages.
+
+    It is an ``InboxCache`` if the mode is ``"seen"`` and ``OUTBOX["CONSUMERS"]["SEEN_IN"]`` is
+    ``"cache"``. Otherwise it is the ``InboxTable`` of the database ``alias``.
+    """
     settings = outbox_settings()
     if mode is Mode.SEEN and settings.consumers.seen_in == "cache":
         return InboxCache(caches[settings.consumers.cache], settings.retention.processed)
@@ -464,9 +482,10 @@ def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
 
 
 def forget(declared: Consumer, messages: Sequence[Message]) -> None:
-    """Remove the messages from the consumer's inbox, so that its handler runs for them again.
+    """Remove the messages from the consumer's inbox, so that it handles them again if redelivered.
 
-    With ``drop_stale``, only the latest message of an aggregate runs again. The others are still stale.
+    If the consumer has ``drop_stale``, it handles only the message with the highest sequence that
+    it has seen for an aggregate again. It still skips the earlier ones as stale.
     """
     by_tenant: dict[str | None, list[Message]] = defaultdict(list)
     for message in messages:
@@ -574,15 +593,14 @@ def _classified(error: BaseException, alias: str) -> Failed:
 def refuse_lost_connections(
     consumer: str, alias: str, messages: Sequence[Message], error: Exception
 ) -> None:
-    """Reject messages whose handler repeatedly loses the connection to the consumer's database.
+    """Raise ``RejectMessage`` if a handler has lost its database connection too often for a message.
 
-    Each lost connection is counted, and ``RejectMessage`` is raised if the count for one message
-    exceeds the limit. Without this limit, a statement that crashes the server or is too large for
-    it would be retried forever. A rejected batch is split, so that its other messages are still
-    processed.
+    Call this when the handler has raised ``error``. If the connection to the database ``alias`` is
+    lost, that is counted for each message, up to ``MAX_LOST_CONNECTIONS``. Without this limit, a
+    statement that crashes the server or is too large for it would be retried forever.
 
-    If the handler raised another exception in place of the connection error, the connection error
-    is set as that exception's ``__cause__``.
+    If ``error`` is not the connection error itself, the connection error is set as its
+    ``__cause__``. Nothing is done if ``error`` is a ``RejectMessage`` or a ``PostponeMessage``.
     """
     if isinstance(error, RejectMessage | PostponeMessage):
         return
@@ -595,7 +613,10 @@ def refuse_lost_connections(
 
 
 def count_lost_connection(consumer: str, messages: Sequence[Message], error: Exception) -> None:
-    """Count a lost connection for each message, and raise ``RejectMessage`` above the limit."""
+    """Count, in this process's memory, a lost database connection for each of the messages.
+
+    Raise ``RejectMessage`` from ``error`` if a message's count exceeds ``MAX_LOST_CONNECTIONS``.
+    """
     if len(_lost_connections) > _MAX_COUNTED:
         _lost_connections.clear()
     lost = [(consumer, message.id) for message in messages]

@@ -40,8 +40,8 @@ class Processed(Enum):
     sequence number for this aggregate. The message is recorded as processed.
     """
     ERASED = auto()
-    """The handler tried to store data for an erased person, so its changes were rolled back. The
-    message is recorded as processed.
+    """The handler tried to store data for an erased person. The message is recorded as processed,
+    and the handler's changes were rolled back unless the consumer has ``mode="seen"``.
     """
 
 
@@ -49,9 +49,11 @@ class Failure(Enum):
     """The kinds of failure that can prevent a message from being processed."""
 
     RAISED = auto()
-    """The handler raised an exception. A retry may succeed."""
+    """The handler raised an exception, or its process crashed. A retry may succeed."""
     POSTPONED = auto()
-    """The handler asked for the message to be redelivered later."""
+    """The message must be redelivered later, without counting an attempt. For example, the handler
+    asked for that, or another worker is processing the message.
+    """
     UNAVAILABLE = auto()
     """A database or a key provider is down, which is not the message's fault."""
     REJECTED = auto()
@@ -102,7 +104,7 @@ class Failed:
     failure: Failure
     reason: str
     delay: timedelta | None = None
-    """The delay that the handler asked for. It is only set for ``Failure.POSTPONED``."""
+    """How long to wait before the message is redelivered. It is only set for ``Failure.POSTPONED``."""
     details: str = field(default="", compare=False, repr=False)
     """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it.
 
@@ -208,9 +210,9 @@ def disposition_of(
 def combined(dispositions: Sequence[Disposition]) -> Disposition:
     """Combine the dispositions of several consumers for the same message into one.
 
-    The message is redelivered as long as any consumer needs a retry. Consumers that have already
-    processed it then skip it as a duplicate. Once no retry is needed, the message is dead-lettered
-    if any consumer asked for that.
+    If any consumer needs a retry, return the ``RetryLater`` with the longest delay, or else the
+    ``Postpone`` with the longest delay. Consumers that have already processed the message then skip
+    it as a duplicate. If there is neither, return the first ``GiveUp``, or else an ``Ack``.
     """
     if len(dispositions) == 1:
         return dispositions[0]
@@ -279,10 +281,11 @@ class Prefetch:
             self.seconds += (seconds / messages - self.seconds) / self._measured
 
     def needs_resize(self, unacked: int) -> bool:
-        """Return whether to resubscribe with a different prefetch count.
+        """Return whether the worker should resubscribe with ``fitting`` as its prefetch count.
 
-        This is the case if the unacknowledged messages would take too long to process, or if a much
-        larger count would be safe.
+        This is the case if handling the ``unacked`` messages that it holds would take most of the
+        broker's timeout and ``fitting`` is lower than the current count, or if ``fitting`` is at
+        least four times the current count.
         """
         if unacked * self.seconds > _MAX_SHARE * self._timeout:
             return self.fitting < self.size

@@ -28,7 +28,10 @@ class Wait(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConsumedQueue:
-    """A queue that consumers read, together with its wait queues and its dead-letter queue."""
+    """A broker queue that consumers read, together with its wait queues and its dead-letter queue.
+
+    A wait queue holds failed messages until their retry is due.
+    """
 
     name: str
     patterns: tuple[str, ...] = ()
@@ -43,7 +46,10 @@ class ConsumedQueue:
     @property
     @abstractmethod
     def is_ordered(self) -> bool:
-        """Return whether a failed message blocks later ones instead of using a wait queue."""
+        """Return whether a failed message blocks later ones until its retry.
+
+        Otherwise, it waits in a separate queue while later messages are handled.
+        """
 
     @property
     def waits_unacknowledged(self) -> bool:
@@ -57,16 +63,20 @@ class ConsumedQueue:
 
     @property
     def wait_queues(self) -> tuple[tuple[int, str], ...]:
-        """Return the delay in seconds and the name of each wait queue. Ordered queues have none."""
+        """Return the delay in seconds and the name of each queue in which messages wait for a retry.
+
+        The result is empty if this queue is ordered.
+        """
         if self.is_ordered:
             return ()
         return tuple((delay, f"{self.name}.retry.{delay}s") for delay in self.retry_delays)
 
     def wait_for(self, delay: timedelta) -> Wait:
-        """Choose the broker queue in which a message waits for its retry.
+        """Choose the broker queue in which a message waits ``delay`` for its retry.
 
         This is the wait queue with the shortest delay that is long enough. If none is long enough,
-        it is the wait queue with the longest delay.
+        it is the one with the longest delay, and the result's ``left`` is the rest of ``delay``. Do
+        not call this on an ordered queue, which has no wait queues.
 
         A message cannot leave a wait queue before earlier messages do. It may therefore be
         redelivered late, but by no more than the wait queue's own delay.
@@ -136,7 +146,7 @@ def consumers_of(
 
 
 def binding_matches(key: str, topic: str) -> bool:
-    """Return whether a binding key matches the topic.
+    """Return whether ``key``, the topic pattern of a queue's binding, matches the topic.
 
     Other applications can bind keys that are not valid patterns. These are compared literally.
     """
@@ -160,9 +170,10 @@ class QueueOptions(TypedDict):
 
 
 def read_queue(name: str, reader: SettingsReader, retry_delays: tuple[int, ...]) -> QueueOptions:
-    """Read the queue options that all brokers share.
+    """Read the options that all brokers share from the settings of the queue ``name``.
 
-    ``retry_delays`` is the default for the ``RETRY_DELAYS`` option.
+    Invalid options are recorded in ``reader`` instead of raised. ``retry_delays`` is the default
+    for the ``RETRY_DELAYS`` option.
     """
     none: tuple[Consumer, ...] = ()
     consumers = reader.read("CONSUMERS", _consumers, none)
@@ -182,7 +193,10 @@ def read_queue(name: str, reader: SettingsReader, retry_delays: tuple[int, ...])
 
 
 def queues_by_name(name: Callable[[Any], str]) -> Callable[[Any], Mapping[str, Mapping[str, Any]]]:
-    """Return a function that validates a dict of queues. ``name`` validates each queue name."""
+    """Return a function that validates a setting which maps queue names to dicts of options.
+
+    That function returns the mapping or raises ``WrongValue``. It validates each key with ``name``.
+    """
 
     def convert(value: Any) -> Mapping[str, Mapping[str, Any]]:
         is_dict = isinstance(value, Mapping)

@@ -110,7 +110,11 @@ class Consumer:
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
     def call(self, argument: Any) -> None:
-        """Call the handler. Raise an error if it returns a coroutine."""
+        """Call the handler with ``argument``, which is a message or, for a batch, a list of them.
+
+        If the consumer subscribes to event classes, each message is first converted to a
+        ``TypedMessage``. Raise ``ImproperlyConfiguredOutbox`` if the handler returns a coroutine.
+        """
         if self.event_classes and self.batch:
             argument = [typed_message(each, *self.event_classes) for each in argument]
         elif self.event_classes:
@@ -272,7 +276,10 @@ def consumer(
 
 
 def consumers_for(topic: str) -> list[Consumer]:
-    """Return the consumers that handle the topic, sorted by name. Raise if a name is not unique."""
+    """Return the consumers that handle the topic, sorted by name.
+
+    Raise ``ImproperlyConfiguredOutbox`` if any two consumers of the project have the same name.
+    """
     return [found for found in all_consumers() if found.takes(topic)]
 
 

@@ -1,9 +1,9 @@
 """Requeue, discard, cancel and delete deliveries, while keeping each aggregate's messages in order.
 
-Each function takes a queryset of deliveries, skips those that are not in a state that it applies
-to, and returns how many it has changed. Inside a transaction the change is part of it. Otherwise
-the changes are committed 1,000 deliveries at a time. Bind the queryset to the outbox's database
-with ``using()``.
+Each of these functions takes a queryset of deliveries, skips those that are not in a state that it
+applies to, and returns how many it has changed. Inside a transaction the change is part of it.
+Otherwise the changes are committed 1,000 deliveries at a time. Bind the queryset to the outbox's
+database with ``using()``.
 """
 
 from __future__ import annotations
@@ -63,11 +63,10 @@ def requeue(deliveries: QuerySet[Delivery]) -> int:
 
 
 def reset(deliveries: QuerySet[Delivery]) -> int:
-    """Make the finished deliveries in the queryset due again for a replay, and return their number.
+    """Requeue the done, dead and discarded deliveries in the queryset, and return their number.
 
-    A delivery is finished if it is done, dead or discarded.
-
-    A consumer still skips a message that is in its inbox.
+    This is used for a replay. Their attempts are reset to 0, but a consumer still skips a message
+    that is in its inbox.
     """
     return _update(deliveries, ~_OPEN, _REOPENED)
 
@@ -89,7 +88,8 @@ def discard(deliveries: QuerySet[Delivery], note: str = "") -> int:
 def cancel(deliveries: QuerySet[Delivery], reason: str = "cancelled") -> int:
     """Discard the deliveries in the queryset that were never attempted, and return their number.
 
-    This includes deliveries that a worker has claimed but not started.
+    This includes deliveries that a worker has claimed but not started. ``reason`` is stored in
+    ``last_error``.
     """
     return _update(deliveries, _OPEN & Q(started_at=None), {**_DISCARDED, "last_error": reason})
 
@@ -146,9 +146,10 @@ def _update(deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) 
 
 
 def unblock(chunk: QuerySet[Delivery]) -> None:
-    """Make the deliveries pending that were waiting for the deliveries in ``chunk``.
+    """Make the next blocked delivery pending for each aggregate in ``chunk``, unless it must wait.
 
-    Call this after a change to ``chunk`` has been committed.
+    Call this after a change to the deliveries in ``chunk``, such as discarding them, has been
+    committed. Other aggregates of the same destinations may be unblocked too.
     """
     store = store_for(chunk.db)
     for destination_id in sorted(

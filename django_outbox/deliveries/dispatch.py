@@ -128,9 +128,8 @@ class Dispatcher:
         self.pauses = PauseWatch(store.database.alias)
         self._gate = DeliveryGate(store, self.pauses)
         self._is_moving = False
-        """Whether the last search hid deliveries of paused topics or restored some after a pause.
-
-        If so, searching again at once may find more work.
+        """Whether the last attempt to claim changed the due time of deliveries, because their topic
+        was paused or resumed. If so, another attempt may find more work at once.
         """
         self._least_used = 0.0
         self._served: dict[tuple[int, str], float] = {}
@@ -166,11 +165,11 @@ class Dispatcher:
             self._are_stored = True
 
     def claim(self, limit: int, timeout: float, skip: Collection[str] = ()) -> Claim | None:
-        """Claim up to ``limit`` due deliveries of one consumer, or return None if there are none.
+        """Claim up to ``limit`` due deliveries of one consumer, or return None if none were claimed.
 
-        Consumers named in ``skip`` are left out. The method waits up to ``timeout`` seconds for a
-        delivery to become due. With a timeout of 0 it always queries the database, so None then
-        means that nothing is due.
+        Paused consumers and those named in ``skip`` are left out. The method waits up to
+        ``timeout`` seconds for a delivery to become due, and may return None sooner. With a timeout
+        of 0 it always queries the database, so None then means that nothing can be claimed now.
         """
         until = monotonic() + timeout
         if not timeout:
@@ -189,10 +188,11 @@ class Dispatcher:
             self._turn.release()
 
     def postponement(self, delivery: ClaimedDelivery, delay: timedelta) -> timedelta:
-        """Return for how long to postpone a delivery whose handler has asked for this delay.
+        """Return for how long to postpone a delivery whose handler has asked for ``delay``.
 
-        This is normally ``delay`` itself. If the workers run only until nothing is due, repeated
-        postponements become longer, because short ones could keep the workers running forever.
+        This is normally ``delay`` itself. If the workers run only until nothing is due
+        (``is_draining``), repeated postponements become longer, because short ones could keep the
+        workers running forever.
         """
         if not self.is_draining:
             return delay

@@ -26,9 +26,9 @@ from django_outbox.models import (
 def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
     """Delete or reset the messages' finished deliveries, so that a replay delivers them again.
 
-    This applies to deliveries to consumers and to publishers.
-
-    Cancelled deliveries stay cancelled, and other kinds of destinations, such as webhooks, are left alone.
+    Dead deliveries are reset, and done or discarded ones are deleted. Deliveries that were
+    discarded before their first attempt are left unchanged. Only deliveries to consumers and to
+    publishers are affected, and not those to webhook endpoints.
     """
     kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
     ids = list(Destination.objects.using(using).filter(kind__in=kinds).values_list("id", flat=True))
@@ -40,7 +40,8 @@ def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
 def deliver_again(messages: Sequence[Message], destination_id: int, using: str) -> set[UUID]:
     """Replay the messages to one destination, by giving it a new or reset delivery of each.
 
-    Return the ids of the messages that are still in the outbox. The others are skipped.
+    An unfinished delivery is left unchanged. Messages that are no longer in the outbox are skipped.
+    Return the ids of the messages that were not skipped.
     """
     database = database_for(using)
 

@@ -44,11 +44,15 @@ _factories: dict[str, RunnerFactory] = {}
 
 
 def register_runner(name: str, factory: RunnerFactory) -> None:
-    """Add a runner to ``outbox_consume --relay`` and to ``OUTBOX["PUBLISH_ON_COMMIT"]``.
+    """Add a loop that runs next to the relay, such as the one that sends webhooks.
+
+    It is run by ``outbox_consume --relay``, and after a commit if ``OUTBOX["PUBLISH_ON_COMMIT"]``
+    is on.
 
     :param name: Identifies the runner. A second call with the same name replaces the first.
-    :param factory: Takes the alias of the outbox's database. It returns the runner, or None if the settings
-        give it nothing to do. The runner is used in another thread, with the same tenant active.
+    :param factory: Takes the alias of the outbox's database. It returns a ``Runner``, or None if
+        the settings give it nothing to do. The runner may be used in another thread, with the same
+        tenant active.
     """
     _factories[name] = factory
 
@@ -62,9 +66,9 @@ def registered_runners(alias: str) -> list[Runner]:
 
 
 def drain_together(runners: Sequence[Runner], stop: Stop) -> list[int]:
-    """Call each runner's ``run_due()`` in rotation, in this thread, until none of them finds work.
+    """Call each runner's ``run_due()`` in rotation, until none finds work or ``stop`` is set.
 
-    Return how many messages each runner has attempted.
+    All calls are made in this thread. Return how many messages each runner has attempted.
     """
     counts, idle, turn = [0] * len(runners), 0, 0
     while idle < len(runners) and not stop.is_set:

@@ -74,7 +74,11 @@ _running: ContextVar[_Held | None] = ContextVar("django_outbox_delivery", defaul
 
 
 def running_delivery(message: Message) -> ClaimedDelivery | None:
-    """Return the delivery for which this thread is handling the message, or None if there is none."""
+    """Return the delivery for which this thread is handling the message.
+
+    Return None if the message did not come from the database transport, or is one of several in a
+    batch.
+    """
     running = _running.get()
     own = running and running.delivery.message
     return running.delivery if running and own and own.id == message.id else None
@@ -83,10 +87,11 @@ def running_delivery(message: Message) -> ClaimedDelivery | None:
 def write_with_settle(statement: Statement) -> None:
     """Schedule a SQL statement to run just before the current handler's transaction commits.
 
-    That transaction must be in the outbox's database.
+    That transaction must be in the outbox's database. A second call replaces the statement. Raise
+    ``RuntimeError`` unless this thread is handling a single delivery of the database transport.
 
-    On PostgreSQL it is prepared, and shares its round trip with the statement that marks the
-    delivery as done.
+    On PostgreSQL, the statement normally shares a round trip with the one that marks the delivery
+    as done.
     """
     running = _running.get()
     if running is None:
@@ -97,8 +102,9 @@ def write_with_settle(statement: Statement) -> None:
 class DatabaseSource(Source):
     """The ``Source`` that gives one worker thread its messages from the table of deliveries.
 
-    Each ``fetch()`` is one claim of one consumer's deliveries. While a handler runs, a background thread extends
-    its lease and releases the deliveries that wait behind it.
+    Each ``fetch()`` is one claim of one consumer's deliveries. A background thread extends their
+    leases. If a handler is slow, that thread releases the deliveries that have not started, so that
+    other workers can take them.
     """
 
     transport = "database"
@@ -120,7 +126,8 @@ class DatabaseSource(Source):
 
         :param dispatcher: Claims the deliveries. The sources of several threads can share one.
         :param skipping: Returns the names of the consumers whose deliveries must not be fetched now.
-        :param turns: Shared by all sources of the process, if there are several.
+        :param turns: Lets a handler run while no other thread runs one, to find out whether it causes
+            a crash. If the process has several sources, pass the same object to all of them.
         """
         self._dispatcher, self._store = dispatcher, dispatcher.store
         self._database = dispatcher.store.database
@@ -149,9 +156,9 @@ class DatabaseSource(Source):
 
     @property
     def busy_with(self) -> tuple[str, float] | None:
-        """Return the name of the consumer whose handler is running and its seconds so far, or None.
+        """Return the consumer name and the elapsed seconds of the handler that is running.
 
-        Any thread may read this property.
+        Return None if no handler is running. Any thread may read this property.
         """
         claim = self._claim
         if claim is None or not self._held or self._called < claim.began:
@@ -227,10 +234,11 @@ class DatabaseSource(Source):
         return alias == self._database.alias
 
     def start(self, items: Sequence[Incoming]) -> None:
-        """Mark the deliveries as started and commit, so that a crash in the handler can be
-        detected.
+        """Mark the deliveries as started and commit, so that a crash in the handler can be detected.
 
-        A delivery is skipped if the previous handler's transaction has already marked it.
+        No write is needed if the previous handler's transaction has already marked the delivery. If
+        a delivery cannot be started, for example because it was cancelled, ``is_lost()`` returns
+        True for it afterwards.
         """
         held: list[_Held] = [each.handle for each in items]
         if self._turns:
@@ -284,6 +292,7 @@ class DatabaseSource(Source):
         transaction, or does not use READ COMMITTED. ``ack()`` then marks them later.
 
         Return False if a delivery's lease was lost, so that the transaction is rolled back.
+        Otherwise return True, whether or not the deliveries were marked.
         """
         if using != self._database.alias:
             return True
@@ -354,8 +363,10 @@ class DatabaseSource(Source):
         self._settled(held, blocks=not is_held)
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
-        """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay
-        blocked.
+        """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay blocked.
+
+        ``failures`` is the total number of failed attempts to store. If it has not increased, the
+        delivery is only postponed, and ``Dispatcher.postponement()`` may lengthen the delay.
         """
         delivery = item.handle.delivery
         if failures == delivery.failures:
@@ -478,7 +489,10 @@ class DatabaseSource(Source):
                 connections.close_all()
 
     def _keep_lease(self) -> None:
-        """Release the deliveries that wait behind a slow handler, and extend the lease of the others."""
+        """Extend this worker's leases if that is due, unless a handler exceeds ``CONSUMER_TIMEOUT``.
+
+        If a handler is slow, first release the claimed deliveries that have not started.
+        """
         now = monotonic()
         with self._lock:
             claim = self._claim

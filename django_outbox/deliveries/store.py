@@ -7,11 +7,13 @@ worker first lists the lanes, which reads one index entry for each, and then cla
 them. Neither step reads deliveries that are blocked, are waiting for a retry or belong to another
 lane.
 
-Of the deliveries with the same destination and ordering key, only the first is pending and the
-others are blocked. Finishing a delivery does not update the next one, because it happens in the
-handler's transaction. It sets ``may_unblock`` on its own row instead, and the next claim calls
-``unblock``. Both ``unblock`` and ``insert`` lock the destination's row. So if a delivery is
-inserted while the previous one is being finished, at least one of the two methods sees both.
+The *ordering key* is a hash of a message's aggregate. Of the unfinished deliveries with the same
+destination and ordering key, at most one is pending and the others are blocked.
+
+Finishing a delivery does not update the next one, because it happens in the handler's transaction.
+It sets ``may_unblock`` on its own row instead, and the next claim calls ``unblock``. Both
+``unblock`` and ``insert`` lock the destination's row. So if a delivery is inserted
+while the previous one is being finished, at least one of the two methods sees both.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ class NewDelivery(NamedTuple):
 
 
 class Statement(NamedTuple):
-    """SQL that writes a handler's result, and its parameters."""
+    """A SQL statement and its parameters, such as the one that stores a Django task's result."""
 
     sql: str
     params: Sequence[Any]
@@ -249,7 +251,10 @@ class DeliveryStore(ABC):
             return [(row_id, json.loads(patterns)) for row_id, patterns in cursor.fetchall()]
 
     def insert(self, rows: Sequence[NewDelivery]) -> None:
-        """Insert the deliveries in this order and wake the workers. Deliveries that exist stay as they are."""
+        """Insert the deliveries in this order, and wake the workers if the database can do that.
+
+        A delivery is skipped if it already exists, or if its destination does not.
+        """
 
         def insert() -> None:
             with self._transaction() as cursor:
@@ -295,8 +300,9 @@ class DeliveryStore(ABC):
         """Make the first blocked delivery of each aggregate pending, unless an earlier one still
         blocks it.
 
-        ``keys`` has (destination id, ordering key) pairs. Return the ordering keys whose delivery
-        was skipped because another transaction has locked it.
+        ``keys`` has (destination id, ordering key) pairs, in which the ordering key is the hash of
+        an aggregate. Return the ordering keys whose delivery was skipped because another
+        transaction has locked it.
         """
         cursor.execute(self._sql(NEXT), [json.dumps(list(keys))])
         wanted: dict[int, int] = dict(cursor.fetchall())
@@ -359,10 +365,11 @@ class DeliveryStore(ABC):
     def claim_successors(
         self, lane: Lane, heads: Sequence[ClaimedDelivery], rows: int, size: int, lease: Lease
     ) -> list[ClaimedDelivery]:
-        """Lease the next deliveries of the aggregates whose first deliveries, ``heads``, were just
-        claimed.
+        """Lease and return the deliveries that follow ``heads`` in their aggregates.
 
-        This lets one claim take several messages of the same aggregate.
+        ``heads`` are deliveries that were just claimed from ``lane``. This lets one claim take
+        several messages of the same aggregate. ``rows`` and ``size`` limit the number and the bytes
+        of the additional deliveries, as in ``claim()``.
 
         The additional deliveries keep the status ``blocked``. The caller must handle those of one
         aggregate in order, and release the rest of them if one does not finish.
@@ -407,12 +414,13 @@ class DeliveryStore(ABC):
     def start_unlocked(
         self, deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True
     ) -> set[int]:
-        """Mark the deliveries as started, except those that another transaction has locked.
+        """Mark the deliveries as started, and return the ids of those that were marked.
 
-        Return the ids of the deliveries that were marked. Without ``is_counted``, the attempt is
-        counted only when it has a result.
+        A delivery is skipped if its lease was lost or another transaction has locked it, for
+        example to cancel it or to check a ``Unique`` key.
 
-        A transaction that cancels a delivery, or relies on it for a ``Unique`` key, locks it until it ends.
+        A single delivery has its attempt counted now, unless ``is_counted`` is false. Otherwise,
+        the attempt is counted only when it has a result.
         """
         attempt = attempt_of(deliveries) if is_counted else None
         return self._change_unlocked(START, deliveries, attempt)
@@ -453,7 +461,11 @@ class DeliveryStore(ABC):
         reason: str,
         cause: str = "",
     ) -> bool:
-        """Make the delivery due again after the delay. Return False if the lease was lost."""
+        """Make the delivery due again after ``delay``. Return False if the lease was lost.
+
+        ``failures`` is stored as its total number of attempts, and ``reason`` and ``cause`` as its
+        last error.
+        """
         seconds = min(max(delay, timedelta(0)), _LONGEST_DELAY).total_seconds()
         params = (seconds, failures, _storable(reason), str(cause))
         return self.database.retrying(lambda: self._change(_RETRY, [delivery], *params)) == 1
@@ -466,7 +478,11 @@ class DeliveryStore(ABC):
         reason: str,
         cause: str = "",
     ) -> bool:
-        """Mark the delivery as dead or discarded. Return False if the lease was lost."""
+        """Set the delivery's status to dead or discarded. Return False if the lease was lost.
+
+        ``attempts`` is stored as its total number of attempts, and ``reason`` and ``cause`` as its
+        last error.
+        """
         params = (status.value, attempts, _storable(reason), str(cause))
         return self.database.retrying(lambda: self._change(_END, [delivery], *params)) == 1
 
@@ -498,7 +514,11 @@ class DeliveryStore(ABC):
         self.database.retrying(lambda: self._change(_EXTEND, deliveries, seconds))
 
     def held(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
-        """Return the ids of the deliveries whose row still has this claim's lease token."""
+        """Return the ids of the deliveries that still belong to the claim which leased them.
+
+        All deliveries must come from the same claim. An expired lease counts until another claim
+        takes the delivery.
+        """
         with self.database.connection.cursor() as cursor:
             ids = [each.id for each in deliveries]
             self._on(cursor, _HELD, ids, after=[deliveries[0].token.hex])
@@ -510,17 +530,16 @@ class DeliveryStore(ABC):
     def listener(self) -> WorkListener | None:
         """Return a new listener with which a worker can sleep until ``wake()`` is called.
 
-        Return None if the database has no notifications, so that workers have to poll.
+        Return None if notifications are unavailable or turned off, so that workers have to poll.
         """
         return None
 
     @property
     def can_settle_with_effect(self) -> bool:
-        """Whether a delivery can be marked as done in the same transaction as its handler's
-        changes.
+        """Whether a delivery can be marked as done in the same transaction as its handler's changes.
 
-        That needs READ COMMITTED, because another thread may extend the lease after the transaction
-        began.
+        On PostgreSQL and MySQL that needs READ COMMITTED, because another thread may extend the
+        lease after the transaction began. On SQLite it is always possible.
         """
         return True
 
@@ -626,14 +645,17 @@ class DeliveryStore(ABC):
 def attempt_of(deliveries: Sequence[ClaimedDelivery]) -> int | None:
     """Return the attempt number to store when these deliveries start or finish.
 
-    It is None for several deliveries, because no attempt is counted for a whole batch.
+    For a single delivery, it is its earlier failures plus one. For a batch of several it is None,
+    because no attempt is counted when a batch starts.
     """
     return deliveries[0].failures + 1 if len(deliveries) == 1 else None
 
 
 def ordering_keys(rows: Sequence[NewDelivery]) -> list[tuple[int, int]]:
-    """Return the distinct (destination id, ordering key) pairs of the ordered deliveries in
-    ``rows``.
+    """Return the distinct (destination id, ordering key) pairs of the deliveries in ``rows``.
+
+    The ordering key is the hash of a message's aggregate. Unordered deliveries have none, and are
+    left out.
     """
     return list(
         {(row.destination_id, row.ordering_key) for row in rows if row.ordering_key is not None}
@@ -693,10 +715,10 @@ def _within(rows: Sequence[Sequence[Any]], size: int) -> list[int]:
 
 
 def _without_gaps(successors: Sequence[Sequence[Any]], available: set[int]) -> list[int]:
-    """Return the ids of the deliveries that can be claimed without breaking their aggregate's
-    order.
+    """Return the ids of the deliveries that can be claimed without breaking their aggregate's order.
 
-    A delivery must be in ``available``, and so must every earlier one with the same ordering key.
+    ``successors`` has rows of the ``_SUCCESSORS`` query, sorted by id. A delivery's id must be in
+    ``available``, and so must that of every earlier delivery of the same aggregate.
     """
     ids, stopped = [], set()
     for row_id, _size, key, _is_free in successors:

@@ -301,7 +301,8 @@ class PostgreSQLStore(DeliveryStore):
     ) -> list[tuple[Any, ...]]:
         """Run the statements in one round trip and one transaction, and return the rows of the last one.
 
-        If the caller has a transaction open, the commands in ``joining`` run first.
+        If the caller has a transaction open, they run in it, after the SQL commands in ``joining``.
+        Otherwise, ``joining`` is ignored.
         """
         connection = self.database.connection
         is_ours = not compat.in_atomic_block(connection)
@@ -370,7 +371,8 @@ def _array(ids: Collection[int]) -> str:
 def _fenced(deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True) -> list[Any]:
     """Return the parameters for the ``START`` and ``FINISH`` statements.
 
-    They are the attempt number, the deliveries' ids and their lease token.
+    They are the attempt number, the deliveries' ids and their lease token. The attempt number is
+    None for several deliveries, or if ``is_counted`` is false.
     """
     ids = _array([each.id for each in deliveries])
     return [attempt_of(deliveries) if is_counted else None, ids, deliveries[0].token.hex]

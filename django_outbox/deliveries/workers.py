@@ -34,9 +34,7 @@ class Workers:
     """
 
     def __init__(self, workers: Sequence[Worker], max_messages: int | None = None) -> None:
-        """Prepare to run the workers. They stop after handling ``max_messages`` messages between
-        them.
-        """
+        """Prepare to run the workers until they have handled ``max_messages`` in total, if given."""
         self.workers = workers
         self.count = 0
         """The total number of messages handled in all finished calls of ``run()`` and
@@ -50,11 +48,11 @@ class Workers:
         return self.count >= self._max_messages
 
     def run(self, stop: Stop) -> None:
-        """Handle messages until ``stop`` is set."""
+        """Handle messages until ``stop`` is set. Reaching ``max_messages`` sets it too."""
         self._run(self.workers, stop, until_empty=False)
 
     def run_due(self, stop: Stop) -> int:
-        """Handle the messages that are due, and return their number."""
+        """Handle messages until none is due or ``stop`` is set, and return how many were attempted."""
         return self._run(self.workers, stop, until_empty=True)
 
     def _run(self, workers: Sequence[Worker], stop: Stop, *, until_empty: bool) -> int:
@@ -144,13 +142,13 @@ class DeliveryWorkers(Workers):
             self._dispatcher.store_consumers()
 
     def run(self, stop: Stop) -> None:
-        """Handle deliveries until ``stop`` is set."""
+        """Handle deliveries until ``stop`` is set. Reaching ``max_messages`` sets it too."""
         self._dispatcher.is_draining = False
         with closing(self._dispatcher):
             self._run([*self.workers, *self._spare], stop, until_empty=False)
 
     def run_due(self, stop: Stop) -> int:
-        """Handle the deliveries that are due, and return their number."""
+        """Handle deliveries until none is due or ``stop`` is set. Return how many were attempted."""
         self._dispatcher.is_draining = True
         self._dispatcher.pauses.forget()
         return super().run_due(stop)
@@ -161,10 +159,12 @@ class DeliveryWorkers(Workers):
             yield
 
     def _not_for_spare(self) -> Collection[str]:
-        """Return the names of the consumers for which the spare thread must not claim deliveries.
+        """Return the names of the consumers for which the extra thread must not claim deliveries.
 
-        A consumer that hangs would soon occupy every regular thread. Only then does the spare
-        thread work, and only for the other consumers. At any other time, all names are returned.
+        The extra thread exists because a consumer that hangs would soon occupy every regular
+        thread. If all regular threads have been in a handler for more than ``OCCUPIED_AFTER``
+        seconds, return the consumers of those handlers. Otherwise return all names, so that the
+        extra thread is idle.
         """
         calls = [each.busy_with for each in self._sources]
         if all(call and call[1] > OCCUPIED_AFTER for call in calls):

@@ -59,7 +59,10 @@ class OutboxBackend(BaseTaskBackend):
 
     @property
     def supports_priority(self) -> bool:  # type: ignore[override] # an attribute elsewhere
-        """Return whether any queue's tasks are run without a broker. Brokers ignore task priorities."""
+        """Return whether tasks may have a priority, which brokers would ignore.
+
+        That is true if at least one task queue is routed to the local or the database publisher.
+        """
         try:
             settings = outbox_settings()
         except ImproperlyConfiguredOutbox:
@@ -76,7 +79,7 @@ class OutboxBackend(BaseTaskBackend):
 
     @property
     def supports_get_result(self) -> bool:  # type: ignore[override] # an attribute elsewhere
-        """Return whether results are available, which requires published messages to be kept."""
+        """Return whether ``get_result()`` works, which is true unless published messages are not kept."""
         return outbox_settings().retention.published != timedelta(0)
 
     def enqueue(
@@ -134,7 +137,8 @@ def enqueue_with_key(
     :param key: A ``Replace`` or a ``Unique``.
     :param args: The task's positional arguments.
     :param kwargs: The task's keyword arguments.
-    :returns: The ``TaskResult`` of the task that will run, and the outcome.
+    :returns: A ``KeyedResult`` with the ``TaskResult`` of the task that will run, and with the
+        ``KeyOutcome``, which says, for example, whether another task was replaced.
     :raises ImproperlyConfiguredOutbox: The task uses the backend of another package.
     :raises RefusedMessage: The key or the arguments cannot be used. No message was written.
     """

@@ -98,7 +98,12 @@ def enqueue_task(
     seal: bool,
     key: Key | None = None,
 ) -> KeyedResult[TaskResult[P, R]]:
-    """Write the task message in the current transaction, or in a new one if none is open."""
+    """Write the task message in the current transaction, or in a new one if none is open.
+
+    With ``seal``, the arguments are encrypted. Return the ``TaskResult`` together with the effect
+    that ``key`` had. If a ``Unique`` key drops the task, the result is that of the task which is
+    already waiting.
+    """
     __traceback_hide__ = True
     given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
     # The id that enqueue will store, to which encrypted arguments are bound.
@@ -166,10 +171,11 @@ def _alias() -> str:
 def _status(
     message: OutboxMessage, run: TaskRun | None, of_delivery: str | None
 ) -> TaskResultStatus:
-    """Return the task's status, based on its message, its ``TaskRun`` and its delivery's ``task_status``.
+    """Return the task's status, based on its message, its ``TaskRun`` and its delivery.
 
-    If a relay runs the task, a final failure is recorded on the message. If a consumer receives the
-    task from a broker, the failure is recorded on the ``TaskRun``.
+    ``of_delivery`` is the ``task_status`` from ``delivery_of()``, or None. If a relay runs the
+    task, a final failure is recorded on the message. If a consumer receives the task from a broker,
+    the failure is recorded on the ``TaskRun``.
     """
     # A return value is stored only in the commit of a task that succeeded, so it outranks the status column.
     if run and (run.status == TaskResultStatus.SUCCESSFUL or run.return_value is not None):
@@ -277,7 +283,12 @@ def register_consumer() -> None:
 
 
 def run_task(message: Message) -> Processed:
-    """Run the task that the message names, unless it has already run, and store its result."""
+    """Run the Django task that the message names, and store its result in its ``TaskRun`` row.
+
+    Return ``HANDLED``, or ``DUPLICATE`` if the task has already been processed, or ``ERASED`` if it
+    tried to store data for an erased person. Any other exception from the task is stored and
+    re-raised.
+    """
     __traceback_hide__ = True
     _require_key_provider(message)
     with handling(CONSUMER, message):
@@ -350,7 +361,9 @@ def _worker_id() -> str:
 def _run(message: Message, run: TaskRun) -> Processed:
     """Run the task once, and store its result or its error in the ``TaskRun``.
 
-    If the task raises an exception, it is raised again after it has been stored.
+    If the task raises an exception, it is raised again after it has been stored, except that an
+    attempt to store data for an erased person returns ``ERASED``. Otherwise return ``HANDLED``, or
+    ``DUPLICATE`` if another worker has already run the task.
     """
     __traceback_hide__ = True
     error: BaseException | None = None
@@ -392,7 +405,11 @@ def _require_key_provider(message: Message) -> None:
 
 
 def give_up(message: Message, reason: str) -> None:
-    """Mark the task as failed when its message is dead-lettered, unless it has already finished."""
+    """Mark a Django task's ``TaskRun`` as failed, because its message is being dead-lettered.
+
+    Do nothing if the task was never attempted or has already finished. ``reason`` is stored as an
+    error if the last attempt crashed without storing one.
+    """
     __traceback_hide__ = True
     with suppress(UnknownTenant), in_tenant_of(message):
         run = _stored_run(message, UNKNOWN_WORKER)
@@ -507,9 +524,11 @@ def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
 
 
 def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:
-    """Store the error in the task's result, and record whether the task will be retried.
+    """Add the error to the task's result, and set its status to ``FAILED`` or ``READY``.
 
-    The exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it.
+    The status is ``FAILED`` if ``is_final`` says that there will be no retry. A postponement or an
+    outage is not added as an error, and a task that has succeeded is left unchanged. The
+    exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it.
     """
     kind = type(error)
     if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):

@@ -1,7 +1,8 @@
 """Read and store the results of Django tasks that run on the database transport.
 
-On the database transport, the delivery records that the task's first attempt is running. The ``TaskRun`` row is
-therefore written only when that attempt ends, and a task that succeeds at once needs one transaction.
+On the database transport, the delivery records that the task's first attempt is running. Unless the
+task is ``@non_atomic``, the ``TaskRun`` row is therefore normally written only when that attempt
+ends, and a task that succeeds at once needs one transaction.
 """
 
 from __future__ import annotations
@@ -33,9 +34,11 @@ _CHANGED = ("status", "last_attempted_at", "finished_at", "return_value")
 
 
 def delivery_of(message_id: UUID) -> Delivery | None:
-    """Return the task's delivery, annotated with ``task_status``, or None if it has none.
+    """Return the delivery of the Django task with this message id, or None if it has none.
 
-    ``task_status`` is None if the delivery is done, because only the ``TaskRun`` knows how the task ended.
+    The delivery is annotated with ``task_status``, which is ``"READY"``, ``"RUNNING"`` or
+    ``"FAILED"``. It is None if the delivery is done, because only the ``TaskRun`` row knows how the
+    task ended.
     """
     alias = outbox_alias()
     if connections[alias].vendor == "mongodb":
@@ -56,10 +59,10 @@ def delivery_of(message_id: UUID) -> Delivery | None:
 
 
 def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> TaskRun | None:
-    """Build an unsaved ``TaskRun`` that describes the first attempt, as the task's delivery
-    recorded it.
+    """Build an unsaved ``TaskRun`` with the status ``RUNNING`` from the times in a task's delivery.
 
-    Return None if there is no delivery or it was never attempted.
+    ``worker`` is the worker id to record, by default that of the last worker that leased the
+    delivery. Return None if there is no delivery or it was never attempted.
     """
     if delivery is None or delivery.started_at is None:
         return None

@@ -45,7 +45,10 @@ M = TypeVar("M", bound=Model)
 
 
 def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) -> bool:
-    """Insert and commit a row unless ``rows`` already has one. Return whether it was inserted.
+    """Insert and commit a row with ``values`` if ``rows`` is empty. Return whether it was inserted.
+
+    If the row has to be inserted while a transaction is open, raise ``InTransaction`` with
+    ``remedy`` as its advice.
 
     If another worker inserts the row first, this function rolls back and does not lock that row.
     Locking it in the same transaction would deadlock on MySQL, where every worker whose insert
@@ -159,8 +162,10 @@ def once_outside(
 ) -> Any:
     """Make a request to another system once for this message, and return its outcome.
 
-    If the message is redelivered, the stored outcome is returned and no request is made. Exceptions
-    from ``call`` and ``look_up`` are re-raised.
+    If the request has already succeeded for this message and consumer, the stored outcome is
+    returned and no request is made. Exceptions from ``call`` and ``look_up`` are re-raised. After
+    ``CallRefused``, the next attempt makes the request again. After any other exception or a crash,
+    the outcome is unknown, and the next attempt needs ``look_up``.
 
     :param message: The message that is being handled.
     :param call: A function that makes the request. It receives the key to send as
@@ -285,7 +290,8 @@ class _CallReservation:
     def _reserve(self, *, can_look_up: bool) -> Any:
         """Reserve the external request, and return its row as it was before, or None if it is new.
 
-        Raise ``CallInProgress`` if another worker holds the reservation.
+        A request that has succeeded is not reserved, nor is one with an unknown outcome unless
+        ``can_look_up`` is true. Raise ``CallInProgress`` if another worker holds the reservation.
         """
         new = {**self.identity, **self._lease(attempts=1)}
         try:

@@ -93,11 +93,14 @@ class Reservation:
     token: UUID
 
     def store(self, response: HttpResponse, body: bytes | None, extra: Collection[str]) -> None:
-        """Store the response in the caller's transaction, or raise ``_LeaseLost``.
+        """Store the response for replay, in the caller's transaction.
 
-        ``_LeaseLost`` means that a retry has taken over the key. ``extra`` names additional headers
-        to store. Database errors are raised without their inner stack frames, because error reports
-        would show the response among the local variables.
+        ``body`` is the content to store, or None to store only the status and headers. ``extra``
+        names headers to store in addition to ``KEPT_HEADERS``. Raise ``_LeaseLost`` if a retry has
+        taken over the idempotency key.
+
+        Database errors are raised without their inner stack frames, because error reports would
+        show the response among the local variables.
         """
         __traceback_hide__ = True
         kept = KEPT_HEADERS.union(name.lower() for name in extra)
@@ -138,8 +141,10 @@ def reserve(
 ) -> Reservation | HttpResponse:
     """Reserve the idempotency key in a transaction of its own, and return the ``Reservation``.
 
-    If the key is already in use, return the response to send instead of running the view. Raise
-    ``InTransaction`` if a transaction is already open.
+    If the key is already in use, return the response to send instead of running the view: the
+    stored response, 409 if the first request is still running, or 422 if the key was used for a
+    different request. ``lease`` is how long the reservation lasts, and ``expires`` is how long the
+    response will be replayed. Raise ``InTransaction`` if a transaction is already open.
     """
     if connections[alias].vendor == "mongodb":
         raise ImproperlyConfiguredOutbox(
@@ -175,7 +180,8 @@ def _take_over(
 ) -> HttpResponse | None:
     """Return the stored response or an error response for an idempotency key that is in use.
 
-    If the stored response or the lease has expired, reserve the key again and return None.
+    If the stored response or the lease has expired, reserve the key again by writing the column
+    values ``fresh``, and return None.
     """
     is_answered = Q(status_code__isnull=False, expires_at__gt=DatabaseNow())
     is_live = Q(status_code=None, lease_expires_at__gt=DatabaseNow())
@@ -196,9 +202,10 @@ def _take_over(
 
 
 def can_be_stored(response: HttpResponseBase) -> bool:
-    """Return whether the response is final, and so can be replayed to every retry.
+    """Return whether the response's status is final, so that it can be replayed to every retry.
 
-    Server errors are not final, nor are statuses that ask the client to authenticate or to retry.
+    That is true for every status below 500, except 401, 403, 408, 409, 423, 425 and 429, after
+    which a retry may succeed.
     """
     return response.status_code < 500 and response.status_code not in _TRY_AGAIN
 
@@ -297,8 +304,11 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
     """Decorate a view so that clients can safely repeat a request with an ``Idempotency-Key``
     header.
 
-    It works on view functions and on methods of class-based views, synchronous or asynchronous, in
-    Django and in Django REST framework. With django-ninja, use
+    A repeated request gets the stored response of the first one, and the view does not run again.
+    Server errors, and statuses that ask the client to authenticate or to retry, are not stored.
+
+    The decorator works on view functions and on methods of class-based views, synchronous or
+    asynchronous, in Django and in Django REST framework. With django-ninja, use
     ``decorate_view(idempotent_request)``.
 
     The view runs in a transaction that also stores its response. That transaction replaces the one
@@ -309,7 +319,8 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
         ``max_request_body``, ``store_body``, ``keep_headers``, ``scope`` and ``using``. See
         :class:`IdempotencyPolicy`.
     :returns: The decorated view, or a decorator if only options were given.
-    :raises ImproperlyConfiguredOutbox: An option is invalid, or the decorator was put on a class.
+    :raises ImproperlyConfiguredOutbox: An option has an invalid value, or the decorator was put on
+        a class.
     """
     policy = IdempotencyPolicy(**options)
     return _decorate(view, policy) if view is not None else partial(_decorate, policy=policy)
@@ -493,7 +504,12 @@ def _handle(
 
 
 def _store(reservation: Reservation, response: HttpResponseBase, policy: IdempotencyPolicy) -> bool:
-    """Store the response in the view's transaction. Return False if it must not be replayed."""
+    """Store the response in the view's transaction, and return True.
+
+    Return False without storing it if its status is not final or the transaction will be rolled
+    back. A status of 500 or above marks the transaction for rollback. Raise ``ResponseNotStorable``
+    for a streaming response.
+    """
     __traceback_hide__ = True  # The body may contain personal data.
     if response.status_code >= 500:
         # A retry will run the view again, so the changes of this request must be rolled back.

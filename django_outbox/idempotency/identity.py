@@ -73,7 +73,9 @@ def identify(
 ) -> RequestIdentity:
     """Compute the digests of a Django or REST framework request without consuming its body.
 
-    Raise ``compat.BodyTooLarge`` if the body has more than ``limit`` bytes.
+    ``key`` is the idempotency key, and ``scope`` identifies the client. Raise
+    ``compat.BodyTooLarge`` if ``Content-Length``, or a body that has to be copied to a temporary
+    file, exceeds ``limit`` bytes.
     """
     __traceback_hide__ = True  # The scope may contain credentials.
     plain = compat.django_request(request) or request
@@ -193,9 +195,10 @@ def _chunks(stream: IO[bytes]) -> Iterator[bytes]:
 
 
 def _without(delimiter: bytes, chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield the chunks with each multipart boundary replaced by ``--``, even if it spans two.
+    """Yield the chunks with each ``delimiter`` replaced by ``--``, even if it spans two chunks.
 
-    Two requests that differ only in their boundary then have the same digest.
+    The delimiter is a multipart boundary. Two requests that differ only in their boundary then have
+    the same digest.
     """
     __traceback_hide__ = True
     rest = b""

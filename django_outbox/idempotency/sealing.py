@@ -34,12 +34,15 @@ class Binding:
 
     @classmethod
     def of_response(cls, key_digest: str) -> Binding:
-        """Return the ``Binding`` that encrypts and decrypts the stored response with this digest."""
+        """Return the ``Binding`` for the ``StoredResponse`` row that has this ``key_digest``."""
         return cls("django_outbox.storedresponse.headers", key_digest)
 
     @classmethod
     def of_outcome(cls, message_id: UUID, name: str) -> Binding:
-        """Return the ``Binding`` that encrypts and decrypts the outcome of this external request."""
+        """Return the ``Binding`` for the stored outcome of a ``once_outside()`` request.
+
+        ``message_id`` and ``name`` identify the request's ``ExternalCall`` row.
+        """
         return cls("django_outbox.externalcall.outcome", str(message_id), name)
 
     def encrypt(self, text: str) -> dict[str, str]:

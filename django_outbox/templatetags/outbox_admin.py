@@ -26,7 +26,7 @@ register.filter("outbox_duration", in_words)
 
 @register.filter
 def outbox_number(number: float) -> str:
-    """Round a number and format it with thousands separators, regardless of the settings."""
+    """Round a number and add thousands separators, even if ``USE_THOUSAND_SEPARATOR`` is off."""
     return formats.number_format(round(number), force_grouping=True)
 
 

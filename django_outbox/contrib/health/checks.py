@@ -13,10 +13,11 @@ from django_outbox.contrib.health.views import public_text, stats_and_problems
 
 @dataclasses.dataclass
 class Outbox(HealthCheck):  # type: ignore[misc] # it has no types
-    """Check that the outbox is delivering messages.
+    """A django-health-check check that the outbox is delivering messages.
 
-    The check fails if the outbox tables cannot be read, no relay is running, a broker is down, or a
-    message has waited too long. To pass options, list the check as
+    By default, it fails if the outbox tables cannot be read, no relay is running or one has
+    disappeared, a broker is down, a message has waited too long, or the outcome of an external
+    request has been unknown for too long. To pass options, list the check as
     ``("django_outbox.contrib.health.checks.Outbox", {"max_dead": 0})``.
     """
 

@@ -35,7 +35,9 @@ def stats_and_problems(
 ) -> tuple[Stats | None, list[Diagnosis]]:
     """Return the outbox's statistics, and the problems that make the health check fail.
 
-    The statistics are None if the database cannot be read.
+    The positional arguments mean the same as the attributes of ``HealthView``. With
+    ``with_all_stats``, the statistics cover consumers and their queues even without ``whole_flow``.
+    If the database cannot be read, the statistics are None and that is the only problem.
     """
     alias = database or outbox_alias()
     collect = collect_status if whole_flow or with_all_stats else collect_stats

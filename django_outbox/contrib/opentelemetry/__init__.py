@@ -126,7 +126,11 @@ class TracingObserver(Observer):
 
     @contextmanager
     def _send_span(self, publishing: Publishing, part: Sequence[Message]) -> Iterator[Span]:
-        """Record a send span for this part of the batch. A failed receipt marks it as failed."""
+        """Record a ``send`` span around the block for ``part``, some of the messages being published.
+
+        The span gets an error status if the block raises, or if the publisher reports one of these
+        messages as rejected or failed, or its broker as down.
+        """
         span = self._tracer.start_span(
             _named("send", part),
             kind=SpanKind.CLIENT,
@@ -168,9 +172,9 @@ def _about(topic: str, message_id: UUID) -> dict[str, str]:
 
 
 def _about_all(messages: Sequence[Message]) -> dict[str, str | int]:
-    """Return the span attributes that have the same value for all the messages.
+    """Return the span attributes for these messages.
 
-    The attributes that differ are set on the span's links to the individual messages.
+    One message gives its topic and id. Several give their number, and their topic if they share it.
     """
     if len(messages) == 1:
         return dict(_about(messages[0].topic, messages[0].id))
@@ -220,7 +224,8 @@ def _links(message: Message, *names: str) -> Iterator[Link]:
 def _parent_of(messages: Sequence[Message]) -> Context | None:
     """Return the trace context of the ``create`` span, as the parent for a ``process`` span.
 
-    Return None if there are several messages or if another span is already active.
+    Return None if there are several messages, the message has no valid ``traceparent`` header, or
+    another span is already active.
     """
     if len(messages) != 1 or trace.get_current_span().get_span_context().is_valid:
         return None

@@ -26,10 +26,9 @@ def gauges(stats: Stats) -> Iterator[Gauge]:
 
 
 def described() -> Iterator[Gauge]:
-    """Yield this package's gauges with placeholder values, so that a registry can learn their
-    names.
+    """Yield the built-in gauges with placeholder values, so that a registry can learn their names.
 
-    This reads neither the settings nor the database.
+    Gauges that optional apps add are left out. This reads neither the settings nor the database.
     """
     empty = Stats(datetime.now(UTC), {}, None, None, None, (), (), OpenCalls(Count(0), None))
     yield from _of_outbox(empty, ())

@@ -54,8 +54,9 @@ OTHER: Final = "other"
 def topic_label(topic: str) -> str:
     """Return the metric label for a topic.
 
-    The label is the topic itself if an event type is registered for it, and otherwise the pattern
-    of its route. This limits the number of labels even if topics are generated at run time.
+    The label is the topic itself if an event type is registered for it, or else the pattern of its
+    route, or ``"other"`` if it has no route. This limits the number of labels even if topics are
+    generated at run time.
     """
     if latest_version(topic) is not None:
         return topic
@@ -293,7 +294,12 @@ class OutboxCollector(Collector):
         return [_database_up(None), *(_family(each, with_values=False) for each in described())]
 
     def collect(self) -> list[Metric]:
-        """Return the metrics, with values that are at most ``max_age`` seconds old."""
+        """Return the metrics, reading the database if the cached values are older than ``max_age``.
+
+        If the database cannot be read, return only ``django_outbox_database_up`` with the value 0.
+        While another scrape is reading the database, cached values of up to 60 seconds are
+        returned.
+        """
         families = self._families()
         return [_database_up(0)] if families is None else [_database_up(1), *families]
 

@@ -37,7 +37,12 @@ class SentryObserver(Observer):
     def headers_for(
         self, topic: str, message_id: UUID, given: Mapping[str, HeaderValue]
     ) -> Mapping[str, str]:
-        """Return the headers that carry the current trace, unless the caller supplied its own."""
+        """Return the ``sentry-trace`` and ``baggage`` headers to add to a message that is enqueued.
+
+        If a span is active, a ``queue.publish`` span is recorded too. Return no headers if
+        ``given``, the caller's headers, already has ``sentry-trace``, or if Sentry is not
+        initialised.
+        """
         if SENTRY_TRACE in given or not sentry_sdk.is_initialized():
             return {}
         with child_span("queue.publish", topic, _identity(topic, message_id)):
@@ -49,7 +54,11 @@ class SentryObserver(Observer):
 
     @contextmanager
     def consuming(self, consuming: Consuming) -> Iterator[None]:
-        """Wrap the consumer's transaction in a span of the active trace or the producer's trace."""
+        """Record a ``queue.process`` span around the consumer's transaction.
+
+        The span is a child of the active span, if there is one. Otherwise it continues the
+        producer's trace, or starts a new trace for a batch of several messages.
+        """
         if not sentry_sdk.is_initialized():
             yield
             return
@@ -90,5 +99,5 @@ def install() -> None:
 
 
 def uninstall() -> None:
-    """Stop propagating Sentry's traces."""
+    """Stop recording Sentry spans and adding Sentry's trace headers to messages."""
     remove_observer(_observer)

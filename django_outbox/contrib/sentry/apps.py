@@ -14,7 +14,7 @@ class SentryConfig(AppConfig):
     verbose_name = _("Transactional outbox: Sentry")
 
     def ready(self) -> None:
-        """Install the observer, whether or not ``sentry_sdk.init()`` was called yet."""
+        """Turn on Sentry tracing for messages. It takes effect once ``sentry_sdk.init()`` is called."""
         from django_outbox.contrib.sentry import install
 
         install()
