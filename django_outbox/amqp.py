@@ -200,8 +200,9 @@ def headers_problem(headers: Mapping[str, object]) -> str | None:
 def received_headers(others: Mapping[str, object]) -> dict[str, HeaderValue]:
     """Return the custom headers of a received message, limited to those ``enqueue()`` accepts.
 
-    Headers whose values are tables, lists or binary data are dropped. If the remaining headers
-    exceed the size limit, the largest ones are dropped too.
+    ``others`` holds the received headers that are not CloudEvents attributes. Headers with a
+    reserved name are dropped, and so are those whose values are tables, lists or bytes that are not
+    UTF-8. If the rest exceed the size limit, the largest ones are dropped too.
     """
     own: dict[str, HeaderValue] = {}
     sizes: dict[str, int] = {}

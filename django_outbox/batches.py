@@ -79,9 +79,10 @@ class Claimed:
     It is None if that has not happened since the message was enqueued or requeued.
     """
     uncounted: int = 0
-    """1 if the ``attempts`` column includes an extra attempt that is not counted, otherwise 0.
+    """1 if the row's ``attempts`` column includes an extra attempt that is not counted, otherwise 0.
 
-    The extra attempt only makes the row keep blocking the later messages of its aggregate.
+    A row with an attempt blocks the later messages of its aggregate, which is the extra attempt's
+    only purpose.
     """
     is_suspect: bool = False
     """Whether a relay died or lost its lease while it held the row. Such a row is published alone."""
@@ -127,12 +128,15 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The broker has confirmed the message, so the row is marked as published."""
+    """The outcome of a message that its publisher has confirmed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The message was not sent. It becomes pending again, and the attempt is not counted."""
+    """The outcome of a claimed message that was not sent, or that the broker never answered.
+
+    The lease ends, the message stays pending, and the attempt is not counted.
+    """
 
     stays_suspect: bool = False
     """Whether the message is still suspected of crashing a relay, and must again be published
@@ -147,16 +151,19 @@ class Expired:
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """The attempt failed, and the message becomes due again after ``delay``."""
+    """The outcome of a message that was not published, and becomes due again after ``delay``."""
 
     delay: timedelta
     reason: str
     cause: str = ""
     """A short code for the failure, used in metrics. It is the value of ``Receipt.kind``."""
     is_charged: bool = True
-    """Whether the attempt counts. It is False if the message is unroutable."""
+    """False if the message is unroutable, in which case the attempt does not count.
+
+    For a postponed message it is True, and ``refund`` or ``holds_place`` is set instead.
+    """
     refund: int = 0
-    """The number of earlier attempts that must not count, and are subtracted from ``attempts``."""
+    """The number of attempts that must not count, and are subtracted from the row's ``attempts``."""
     holds_place: bool = False
     """Whether the row keeps one attempt that does not count towards ``MAX_ATTEMPTS``.
 
@@ -168,13 +175,17 @@ class Retry:
 
 @dataclass(frozen=True, slots=True)
 class Dead:
-    """The message has no attempts left. It stays in the table until it is requeued or discarded."""
+    """The outcome of a message that the relay stops trying to publish.
+
+    The message has used up its attempts, was rejected permanently, or was unroutable for too long.
+    """
 
     reason: str
     cause: str = ""
     """A short code for the failure, used in metrics.
 
-    It is the value of ``Receipt.kind``, or ``abandoned`` if no attempt ever reported a result.
+    It is the value of ``Receipt.kind``, or ``abandoned`` if the message had no attempts left when
+    it was claimed.
     """
     refund: int = 0
     """The number of earlier attempts that must not count, and are subtracted from ``attempts``."""

@@ -37,7 +37,7 @@ class Cause(StrEnum):
     TOO_LARGE = auto()
     """The message exceeds a size limit of the broker."""
     ABANDONED = auto()
-    """Every relay that claimed the message died or lost its lease."""
+    """The message had no attempts left when it was claimed, usually because relays died with it."""
     MAIL_REFUSED = auto()
     """The mail server refused an e-mail permanently, or one of its addresses is invalid."""
     MAIL_DEFERRED = auto()

@@ -113,9 +113,9 @@ sharing = attrgetter("source", "topic", "schema_version", "aggregate_type")
 def shared_attributes(
     source: str, topic: str, schema_version: int, aggregate_type: str
 ) -> Mapping[str, str]:
-    """Return the CloudEvents attributes that are the same for all messages of a topic and version.
+    """Return the CloudEvents attributes that depend only on these arguments, keyed by unprefixed name.
 
-    The result is cached.
+    The result is cached, because many messages share it.
     """
     attributes = {
         "specversion": SPECVERSION,
@@ -146,7 +146,7 @@ def own_attributes(message: Message) -> dict[str, str]:
 
 
 def sequence_text(sequence: int) -> str:
-    """Format a sequence number with leading zeros, so that it sorts correctly as text."""
+    """Pad a sequence number with zeros to 19 digits, so that numbers from 0 up sort correctly as text."""
     return f"{sequence:019d}" if sequence >= 0 else f"-{-sequence:019d}"
 
 
@@ -221,7 +221,9 @@ def read_event(
 ) -> Message:
     """Build a ``Message`` from a received CloudEvent in either binary or structured mode.
 
-    The content type says which mode is used. In binary mode, the body is not parsed.
+    If ``content_type`` says that the mode is structured, the whole event is read from ``body`` and
+    ``attributes`` is ignored. Otherwise ``attributes`` holds the event's unprefixed attributes, and
+    ``body`` is the payload, which is not parsed. ``headers`` holds the custom headers.
 
     :raises MalformedMessage: If a part of the event is invalid. The error names that part.
     """

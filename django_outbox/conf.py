@@ -78,7 +78,7 @@ class OutboxSettings:
 
     @property
     def outage(self) -> RetryPolicy:
-        """The retry delays that a consumer uses while the broker or the database is down."""
+        """The policy for the delays between a worker's tries while the broker or the database is down."""
         return RetryPolicy(base=timedelta(seconds=1), cap=self.breaker_cap)
 
 
@@ -120,9 +120,11 @@ _added: dict[Route, PublisherConfig] = {}
 
 
 def add_route(route: Route, publisher: PublisherConfig) -> None:
-    """Add a route so that relays in this process publish an additional kind of row.
+    """Add a route and its publisher to those in ``settings.OUTBOX``, for this process only.
 
-    You can call this function before Django's settings are configured.
+    This lets relays publish rows that are not events, such as Celery task messages. The route takes
+    precedence over the routes in the settings. You can call this function before Django's settings
+    are configured.
     """
     _added[route] = publisher
     _read.cache_clear()
@@ -213,7 +215,10 @@ class WrongValue(Exception):
 
 
 class SettingsReader:
-    """A reader for one settings dict that collects all problems instead of raising the first."""
+    """A reader for one settings dict that collects all problems instead of raising the first.
+
+    ``where`` names the dict in error messages, for example ``OUTBOX['MAIL']``.
+    """
 
     def __init__(
         self, options: Mapping[str, Any], where: str, problems: list[Problem] | None = None
@@ -225,9 +230,11 @@ class SettingsReader:
     def read(
         self, key: str, convert: Callable[[Any], T], default: T, *, required: str | None = None
     ) -> T:
-        """Return the converted value of the key, or ``default`` if it is missing or invalid.
+        """Return ``convert(value)`` for the key's value, or ``default`` if the key is missing.
 
-        If ``required`` is given, a missing key is recorded as a problem with that text as its hint.
+        If ``convert`` raises ``WrongValue``, record a problem and return ``default``. If
+        ``required`` is given, a missing key is recorded as a problem too, with that text as its
+        hint.
         """
         self._known.add(key)
         if key not in self.options:
@@ -241,7 +248,10 @@ class SettingsReader:
             return default
 
     def section(self, key: str, example: str) -> SettingsReader:
-        """Return a reader for the nested dict at ``key``. A missing dict is treated as empty."""
+        """Return a reader for the nested dict at ``key``. A missing dict is treated as empty.
+
+        If the value is not a dict, record a problem that shows ``example`` as a valid value.
+        """
         none: Mapping[str, Any] = {}
         options = self.read(key, partial(_dict, example=example), none)
         return SettingsReader(options, f"{self.where}[{key!r}]", self.problems)
@@ -258,7 +268,10 @@ class SettingsReader:
 
 
 def unknown_key(container: str, key: object, known: Collection[str]) -> Problem:
-    """Return the problem and the hint for an unknown key, suggesting the most similar known key."""
+    """Return a (problem, hint) pair for an unknown key of the settings dict named ``container``.
+
+    The problem suggests one of the ``known`` keys if that key is similar.
+    """
     close = difflib.get_close_matches(str(key), known, n=1)
     guess = f" Did you mean {close[0]!r}?" if close else ""
     return (
@@ -271,14 +284,14 @@ def unknown_key(container: str, key: object, known: Collection[str]) -> Problem:
 
 
 def text(value: Any) -> str:
-    """Return the value if it is a non-empty string."""
+    """Return a setting's value if it is a non-empty string, or else raise ``WrongValue``."""
     if not isinstance(value, str) or not value:
         raise WrongValue("must be a non-empty string.")
     return value
 
 
 def flag(value: Any) -> bool:
-    """Return the value if it is True or False."""
+    """Return a setting's value if it is True or False, or else raise ``WrongValue``."""
     if not isinstance(value, bool):
         raise WrongValue(
             "must be True or False.", "If you use django-environ, read the value with env.bool()."
@@ -287,7 +300,10 @@ def flag(value: Any) -> bool:
 
 
 def seconds(value: Any) -> float:
-    """Convert a timedelta or a number to seconds. It must be positive and at most one day."""
+    """Convert a setting's value, which is a timedelta or a number, to seconds.
+
+    Raise ``WrongValue`` unless it is more than zero and at most one day.
+    """
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, (int, float)):
@@ -298,7 +314,10 @@ def seconds(value: Any) -> float:
 
 
 def whole(least: int) -> Callable[[Any], int]:
-    """Return a converter that accepts integers from ``least`` to 10,000."""
+    """Return a function that validates a setting as an integer from ``least`` to 10,000.
+
+    The function returns the value, or raises ``WrongValue``.
+    """
 
     def convert(value: Any) -> int:
         if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= 10_000:
@@ -630,7 +649,7 @@ def _mail(outbox: SettingsReader, relay: RetryPolicy) -> MailSettings:
 
 
 def pattern_list(value: Any, wanted: str = 'patterns: ["reports.*"]') -> tuple[str, ...]:
-    """Validate a list of patterns and return it as a tuple.
+    """Return a setting's list of topic patterns as a tuple, or raise ``WrongValue`` if it is invalid.
 
     ``wanted`` describes the expected patterns in the error message, and includes an example.
     """

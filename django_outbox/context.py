@@ -77,9 +77,9 @@ def context(
 def fitted(text: str, characters: int = LONGEST_ID) -> str:
     """Return an external id in a form that is valid in every column, header and log line.
 
-    Usually that is the text itself. If the text is too long or contains invalid characters, the
-    result is its beginning followed by a hash of the whole text. Equal ids therefore stay equal,
-    and different ids stay different.
+    Usually that is the text itself. If the text is longer than ``characters`` or 255 bytes, or
+    contains invalid characters, the result is its beginning followed by a hash of the whole text.
+    Equal ids therefore stay equal, and different ids stay different.
     """
     if text.isascii() and text.isprintable() and len(text) <= characters:
         return text

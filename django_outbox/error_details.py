@@ -74,9 +74,10 @@ def error_traceback(error: BaseException) -> str:
 
 
 def full_traceback(error: BaseException) -> str:
-    """Return the traceback with all messages, whatever the settings say. It can contain personal data.
+    """Return the traceback as text, with exception messages even if the settings hide them.
 
-    Of a long traceback, the beginning and the end are kept, which have the first cause and the last error.
+    The text can contain personal data. If it exceeds ``MAX_TRACEBACK`` bytes, its middle is left
+    out.
     """
     __traceback_hide__ = True
     text = "\n".join(_chained_lines(error, set())).replace("\0", "\\u0000")

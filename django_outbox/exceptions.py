@@ -12,7 +12,7 @@ from uuid import UUID
 
 
 class OutboxError(Exception):
-    """The base class of this package's exceptions."""
+    """The base class of this package's exceptions, except those of ``django_outbox.encryption``."""
 
 
 class ImproperlyConfiguredOutbox(OutboxError):
@@ -189,7 +189,8 @@ class UnknownConsumer(OutboxError):
 class PauseRefused(OutboxError):
     """A topic, consumer or queue cannot be paused, or an argument is invalid. Nothing was changed.
 
-    ``code`` is ``invalid``, ``unknown``, ``debezium``, ``shared_queue``, ``shared_topic``, ``celery`` or ``tenant``.
+    The attribute ``code`` identifies the reason. It is ``invalid``, ``unknown``, ``debezium``,
+    ``shared_queue``, ``shared_topic``, ``celery`` or ``tenant``.
     """
 
     def __init__(self, code: str, reason: str) -> None:
@@ -319,14 +320,17 @@ class ResponseNotStorable(OutboxError):
 
 
 class NoQueueOfConsumer(OutboxError):
-    """A replay to one consumer could not choose a queue. Nothing was sent.
+    """Messages cannot be replayed to one consumer, because its queue is unknown. Nothing was sent.
 
-    The consumer is unknown, it has no queue or several, or the broker is Kafka.
+    The consumer is not declared, it has no queue or several, or the broker is Kafka.
     """
 
 
 class ReplayStopped(OutboxError):
-    """A replay to one consumer stopped at an unconfirmed message. Earlier messages were sent."""
+    """A replay to one consumer stopped because the broker did not confirm a message.
+
+    The messages before that one were sent.
+    """
 
     def __init__(self, sent: int, message_id: UUID, reason: str, since: datetime) -> None:
         super().__init__(
@@ -359,7 +363,7 @@ class ArchiveFailed(OutboxError):
 
 
 def is_interrupt(error: BaseException) -> bool:
-    """Return whether the error is a ``KeyboardInterrupt``, or a group that contains one.
+    """Return whether the error is a ``KeyboardInterrupt``, or an exception group that contains one.
 
     Workers re-raise only this exception. Any other exception from a project's code, including
     ``SystemExit`` and ``asyncio.CancelledError``, is a failure of that code and must not end the

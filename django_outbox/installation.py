@@ -7,7 +7,10 @@ from django.core import checks
 
 
 def check_app_is_installed(use: str) -> list[checks.Warning]:
-    """Return a warning if the app is not installed. ``use`` is a clause that says what needs the app."""
+    """Return a list with one warning if ``django_outbox`` is not installed, or else an empty list.
+
+    ``use`` is the beginning of the warning's text, and says which feature needs the app.
+    """
     if apps.is_installed("django_outbox"):
         return []
     return [

@@ -52,7 +52,8 @@ class _Key:
 class Replace(_Key):
     """A ``key`` for ``enqueue`` that makes the new message replace a waiting one of the same name.
 
-    A message is waiting if it is pending and has never been attempted.
+    A message is waiting until a relay first attempts to publish it. On the database transport, it
+    is waiting until a consumer first starts to handle it.
 
     :param name: Any text. All topics and tasks share the names, and each tenant has its own. Only a
         keyed hash of the name is stored.
@@ -68,7 +69,8 @@ class Replace(_Key):
 class Unique(_Key):
     """A ``key`` for ``enqueue`` that drops the new message if one of the same name is waiting.
 
-    A message is waiting if it is pending and has never been attempted.
+    A message is waiting until a relay first attempts to publish it. On the database transport, it
+    is waiting until a consumer first starts to handle it.
 
     :param name: Any text. All topics and tasks share the names, and each tenant has its own. Only a
         keyed hash of the name is stored.
@@ -87,7 +89,7 @@ class KeyOutcome(StrEnum):
     """What happened when a message was enqueued with a ``Replace`` or ``Unique`` key."""
 
     NEW = "new"
-    """The message was written, because no other message was waiting under this key."""
+    """The message was written. The key is new, or its previous message was discarded unattempted."""
     REPLACED = "replaced"
     """The message was written, and the waiting message was cancelled."""
     DROPPED = "dropped"
@@ -97,7 +99,8 @@ class KeyOutcome(StrEnum):
     """
     TOO_LATE = "too_late"
     """The message was written. The previous message with this key was left alone, because it has
-    been attempted or has waited for ``max_wait``."""
+    been attempted, no longer exists, or has waited for ``max_wait``.
+    """
 
 
 class KeyedResult(NamedTuple, Generic[T]):
@@ -110,7 +113,7 @@ class KeyedResult(NamedTuple, Generic[T]):
     waiting.
     """
     outcome: KeyOutcome
-    """Whether the task is new, replaced another task, or was dropped."""
+    """What the key did, for example whether the task replaced another task or was dropped."""
 
 
 class Cancellation(StrEnum):

@@ -68,7 +68,7 @@ class _Summary(logging.LogRecord):
 
 
 class _Series:
-    """Counts the log records of one kind that follow the first one, which was logged in full.
+    """Counts the similar log records that follow a first one, which was logged in full.
 
     All times are seconds from the clock of ``Repeats``.
     """
@@ -151,7 +151,11 @@ class Repeats(logging.Filter):
         self._series: dict[SeriesKey, _Series] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether to log the record. Repeated problems are logged only at ``DEBUG`` level."""
+        """Return whether to log the record.
+
+        A record that repeats a recent problem is counted and lowered to the ``DEBUG`` level, so it
+        is logged only if that level is enabled.
+        """
         is_fault = record.levelno >= logging.WARNING or getattr(record, "event", "") == _FREQUENT
         # A forked process inherits the filter, but not the thread that writes the summaries.
         is_counted = is_fault and self._process == os.getpid() and not isinstance(record, _Summary)

@@ -55,7 +55,10 @@ def _escape_record(record: logging.LogRecord) -> bool:
 
 
 def _escaped(value: object) -> object:
-    """Return the value's text in escaped form if it has unsafe characters, or else the value itself."""
+    """Return the value's text in escaped form if it has unsafe characters, or else the value itself.
+
+    A ``Traceback`` argument is replaced with the text of its traceback.
+    """
     if isinstance(value, Traceback):
         return error_traceback(value.error)
     # The text of a container is made with repr(), which escapes.

@@ -85,9 +85,10 @@ def raised_at(error: BaseException, parts: int = 1) -> str:
     """Return the innermost line of project code in the traceback, such as ``handlers.py:42``.
 
     Project code is preferred because one line in a library raises errors for many callers. If the
-    traceback has no project code, return the line that raised the exception.
+    traceback has no project code, return the line that raised the exception. If the exception has
+    no traceback, return an empty string.
 
-    ``parts``: how many of the last parts of the file's path are included.
+    ``parts`` is the number of trailing components of the file's path to include.
     """
     places = [(f.f_code.co_filename, line) for f, line in traceback.walk_tb(error.__traceback__)]
     own = [place for place in places if not place[0].startswith(_INSTALLED)]

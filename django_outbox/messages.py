@@ -37,8 +37,8 @@ class Message:
     ``id`` is the idempotency key and is the same in every attempt. In a consumer, it is derived
     from ``source`` and ``event_id`` by ``event_identity``.
 
-    ``body`` is the payload's JSON text exactly as it was stored. Fields that the event type marks
-    as personal are encrypted in it.
+    ``body`` is the payload's JSON text. A publisher gets it exactly as it was stored, with personal
+    fields encrypted. A handler gets it with these fields decrypted, if the project has their key.
 
     ``repr()`` omits the payload, the headers and all ids that are free text, because they may
     contain personal data.
@@ -69,7 +69,10 @@ class Message:
         return read_json(self.body)
 
     def unread(self) -> Message:
-        """Return this message without its cached payload, which a handler may have modified."""
+        """Return an equal message whose ``payload`` will be parsed from ``body`` again.
+
+        This discards any changes that a handler has made to the cached payload.
+        """
         return replace(self) if "payload" in self.__dict__ else self
 
     def identified(self) -> Message:
@@ -121,7 +124,7 @@ class Message:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether the message has an aggregate. The messages of one aggregate are kept in order."""
+        """Whether the message has an aggregate id, which it needs in order to be kept in order."""
         return self.aggregate_id != ""
 
 
@@ -167,12 +170,12 @@ def json_fault(error: ValueError | RecursionError) -> str:
 def event_identity(source: str, event_id: str) -> UUID:
     """Return the UUID that identifies an event in consumers and in the inbox.
 
-    In CloudEvents, ``source`` and ``id`` together identify an event, so the result is usually a
-    version 5 UUID of the JSON text ``[source, id]``.
+    If ``event_id`` is a UUID of version 4 or 7, it is unique by itself and is returned unchanged.
+    The event is then recognised even if its source is renamed or another service replays it. The
+    nil UUID identifies nothing and is also returned unchanged.
 
-    A UUID of version 4 or 7 is unique by itself and is returned unchanged. The event is then
-    recognised even if its source is renamed or another service replays it. The nil UUID identifies
-    nothing and is also returned unchanged.
+    For any other id, the result is a version 5 UUID that is derived from both arguments, because in
+    CloudEvents ``source`` and ``id`` together identify an event.
     """
     found = _uuid_of(event_id)
     if found is not None and (found.version in _RANDOM_VERSIONS or found.int == 0):

@@ -1,4 +1,4 @@
-"""The models of the outbox, the inbox, task results and running relays."""
+"""The models of the outbox, the inbox and the database transport, and those used to operate them."""
 
 from __future__ import annotations
 
@@ -133,14 +133,18 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
         return later.exclude(is_parked())
 
     def paused(self) -> OutboxMessageQuerySet:
-        """Return the messages that a relay has set aside because of a pause.
+        """Return the pending messages that a relay has hidden from claims because of a pause.
 
-        Until the pause ends, their ``available_at`` is 7,200 years later than their due time.
+        Their ``available_at`` is 7,200 years later than their due time, until a relay restores it
+        after the pause. A message of a paused topic is not included before a relay has reached it.
         """
         return self.pending().filter(is_parked())
 
     def retrying(self) -> OutboxMessageQuerySet:
-        """Return the attempted messages that wait for a retry, whether or not it is due."""
+        """Return the attempted messages that wait for a retry, whether or not it is due.
+
+        Messages that are in flight or in ``paused()`` are not included.
+        """
         return self.pending().relayed().not_leased().filter(attempts__gt=0).exclude(is_parked())
 
     def in_flight(self) -> OutboxMessageQuerySet:
@@ -169,7 +173,7 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
         return self.filter(status=Status.PUBLISHED)
 
     def dead(self) -> OutboxMessageQuerySet:
-        """Return the messages that have used up their attempts or can never be published."""
+        """Return the messages that the relay has stopped trying to publish."""
         return self.filter(status=Status.DEAD)
 
     def discarded(self) -> OutboxMessageQuerySet:
@@ -178,10 +182,11 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
 
 class OutboxMessage(models.Model):
-    """One event or task in the outbox.
+    """One message in the outbox: an event, a task message, an e-mail or an incoming webhook.
 
     It starts as pending, and becomes published when its publisher confirms it. It can instead
-    become dead, if the relay stops trying to publish it, or be discarded.
+    become dead, if the relay stops trying to publish it, or be discarded. An event that Debezium
+    publishes is stored as published from the start.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -348,7 +353,7 @@ class MessageKeyQuerySet(models.QuerySet["MessageKey"]):
     """Queries for the stored ``Replace`` and ``Unique`` keys of messages."""
 
     def unused(self) -> MessageKeyQuerySet:
-        """Return the ``MessageKey`` rows that can be pruned, because their message no longer exists."""
+        """Return the keys that were last used over a day ago and whose message no longer exists."""
         messages = OutboxMessage.objects.filter(message_id=models.OuterRef("message_id"))
         # The age protects a key that is reused while the query runs: its new message is not in the
         # query's snapshot.
@@ -412,14 +417,17 @@ class CapturedMessage(models.Model):
 
 
 class DestinationKind(models.TextChoices):
-    """The kinds of destinations that this version knows. The column accepts others."""
+    """The kinds of destinations that the core app creates. Other apps add kinds, such as webhooks."""
 
     CONSUMER = "consumer", _("consumer")
     PUBLISHER = "publisher", _("publisher")
 
 
 class Destination(models.Model):
-    """A receiver of deliveries, such as a consumer. Only an operator removes one."""
+    """A receiver of deliveries: a consumer, a publisher or a webhook endpoint.
+
+    A consumer's row stays when the consumer is removed from the code, until an operator removes it.
+    """
 
     id = models.BigAutoField(primary_key=True)
     kind = models.CharField(_("kind"), max_length=20, default=DestinationKind.CONSUMER.value)
@@ -448,7 +456,11 @@ class Destination(models.Model):
 
 
 class DeliveryStatus(models.TextChoices):
-    """The state of a delivery. Change it through ``django_outbox.deliveries.changes``, which keeps order."""
+    """The state of a delivery.
+
+    Change it only through ``django_outbox.deliveries.changes``, which keeps the deliveries of each
+    aggregate in order.
+    """
 
     PENDING = "pending", _("pending")
     """Due, backing off, or claimed by a worker."""
@@ -471,7 +483,10 @@ class DeliveryQuerySet(models.QuerySet["Delivery"]):
         return self.filter(Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow()))
 
     def due(self) -> DeliveryQuerySet:
-        """Return the deliveries that a worker could claim now, unless their destination has to wait."""
+        """Return the pending deliveries whose due time has come and that have no active lease.
+
+        Pauses and the destination's ``not_before`` time are not checked.
+        """
         pending = self.filter(status=DeliveryStatus.PENDING)
         return pending.not_leased().filter(available_at__lte=DatabaseNow())
 
@@ -792,7 +807,7 @@ class FailureOutcome(models.TextChoices):
 
 
 class StoredFailure(models.Model):
-    """The latest failed attempt of one consumer for one message. It is stored beside the inbox."""
+    """The latest failed attempt of one consumer for one message. It is stored in the inbox's database."""
 
     id = models.BigAutoField(primary_key=True)
     # If tenants share the table, this is derived from the message's id and the tenant.
@@ -931,7 +946,10 @@ class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
         return self.filter(_ALIVE)
 
     def with_is_alive(self) -> models.QuerySet[Any]:
-        """Annotate each relay with ``is_alive``."""
+        """Annotate each relay with ``is_alive``.
+
+        It is true if the relay has sent a heartbeat in the last minute and has not stopped.
+        """
         return self.annotate(
             is_alive=models.Case(
                 models.When(_ALIVE, then=True), default=False, output_field=models.BooleanField()
@@ -1012,8 +1030,8 @@ class PauseQuerySet(models.QuerySet["Pause"]):
 class Pause(models.Model):
     """An operator's order to stop work on a topic, a consumer or a queue.
 
-    Use ``pause()`` and ``resume()`` instead of creating or deleting rows. A row that has ended is still needed until
-    the relays have made its messages due again.
+    Use ``pause()`` and ``resume()`` instead of creating or deleting rows. After a pause has ended,
+    its row may still be needed until the relays have made the paused messages due again.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -1050,7 +1068,10 @@ class ConsumerProcessQuerySet(models.QuerySet["ConsumerProcess"]):
     """Filters for consumer processes. Times are compared with the database's clock."""
 
     def with_is_alive(self) -> models.QuerySet[Any]:
-        """Annotate each process with ``is_alive``, which is true if it has not stopped or fallen silent."""
+        """Annotate each process with ``is_alive``.
+
+        It is true if the process has sent a heartbeat in the last 30 seconds and has not stopped.
+        """
         alive = models.When(
             stopped_at=None, seen_at__gt=DatabaseNow() - CONSUMER_SILENCE, then=True
         )
@@ -1066,8 +1087,9 @@ class ConsumerProcessQuerySet(models.QuerySet["ConsumerProcess"]):
 class ConsumerProcess(models.Model):
     """One process that runs consumers, such as ``outbox_consume`` or a Celery worker.
 
-    Its counters cover the time since ``started_at``. If a process has fallen silent and ``stopped_at`` is
-    empty, it was killed or cannot reach the database.
+    Its counters cover the time since ``started_at``. If ``seen_at``, the time of its last
+    heartbeat, is old and ``stopped_at`` is empty, the process was killed or cannot reach the
+    database.
     """
 
     id = models.BigAutoField(primary_key=True)

@@ -30,7 +30,7 @@ class RetryPolicy:
 
 @dataclass(frozen=True, slots=True)
 class UnroutablePolicy:
-    """How long an unroutable message is retried, and how often its topic is tested again."""
+    """How long the relay keeps retrying an unroutable message, and how often it tries such a topic."""
 
     timeout: timedelta = timedelta(days=1)
     probe_interval: timedelta = timedelta(seconds=30)
@@ -116,8 +116,8 @@ def retry_delay(attempts: int, policy: RetryPolicy, rng: random.Random = _random
     """Return how long to wait before a retry, given the number of failed attempts.
 
     If the policy lists its delays, the result is the listed delay plus up to 10%. Otherwise it is a
-    uniformly random value between zero and a limit that doubles with each attempt ("full jitter",
-    Brooker 2015). The exponent is capped, so it cannot overflow.
+    uniformly random value between zero and a limit ("full jitter", Brooker 2015). The limit starts
+    at ``policy.base`` and doubles with each attempt, up to ``policy.cap``.
     """
     if policy.delays:
         listed = policy.delays[min(max(attempts, 1), len(policy.delays)) - 1]

@@ -275,7 +275,7 @@ def enqueue(
         type.
     :param payload: A value that can be stored as JSON, or an instance of an event type.
     :param aggregate: The object that the event is about, as a saved model instance or a ``(type,
-        id)`` pair. The events of one aggregate are published in order.
+        id)`` pair. By default, the events of one aggregate are published in order.
     :param sequence: The aggregate's version number, 0 or more.
     :param message_id: The event's unique id. The default is a new UUID of version 7.
     :param headers: Strings, numbers, booleans or None to send with the event, for example
@@ -368,7 +368,8 @@ def enqueue_many(
     :returns: The rows that were written, or their number. The rows are in the order given, which is
         also the order of their primary keys.
     :raises NotInTransaction: No transaction is open on the outbox's database.
-    :raises RefusedMessage: An event is invalid, or its message id already exists.
+    :raises RefusedMessage: An event is invalid, or its message id already exists and
+        ``on_conflict`` is ``"raise"``.
     """
     __traceback_hide__ = True
     if returning not in ("rows", "count"):
@@ -421,7 +422,8 @@ def _check_on_conflict(on_conflict: OnConflict) -> None:
 def require_transaction(topic: str) -> Database:
     """Return the outbox's database, or raise ``NotInTransaction`` if it has no open transaction.
 
-    A coroutine never has a transaction, and gets Django's ``SynchronousOnlyOperation`` instead.
+    ``topic`` is used only in the error message. In async code, which never has a transaction, the
+    error is Django's ``SynchronousOnlyOperation`` instead.
     """
     database = database_for(outbox_alias())
     if not database.is_in_transaction:
@@ -544,13 +546,14 @@ def _prepared(
     *,
     later: list[_Unsealed] | None = None,
 ) -> _Prepared:
-    """Validate and encrypt an event. Raise a ``RefusedMessage`` for the first invalid field.
+    """Validate and encrypt an event, and return the row to insert and its ``OutboxMessage``.
 
-    This runs in every transaction that enqueues, so it avoids function calls for arguments that
-    were not given.
+    Raise a ``RefusedMessage`` for the first invalid field. This runs in every transaction that
+    enqueues, so it avoids function calls for arguments that were not given.
 
-    If ``later`` is given and the event needs the key of its subject, the event is appended to that
-    list. The row then has its final size, but the caller must encrypt its payload.
+    If ``later`` is given and the event needs the encryption key of the person whom it is about, the
+    event is appended to that list. The row then has its final size, but the caller must encrypt its
+    payload again with the real key.
     """
     __traceback_hide__ = True
     settings = outbox_settings()
@@ -631,16 +634,17 @@ def _prepared(
 def stored_message_id(given: UUID) -> UUID:
     """Return the id under which a message is stored, given the id that the caller chose.
 
-    If tenants share the outbox, the id is derived from the tenant too, because two tenants may
-    choose the same id.
+    That is the same id, unless the active tenant shares the outbox table with other tenants. The id
+    is then derived from the tenant too, because two tenants may choose the same id.
     """
     return scoped_id(given, sharing_tenant(OutboxMessage))
 
 
 def stored_aggregate_type(topic: str, given: str) -> str:
-    """Return the aggregate type as it is stored, with the tenant's name if tenants share the outbox.
+    """Return the aggregate type as it is stored: ``given``, or ``given@tenant`` in a shared outbox.
 
-    The name keeps one tenant's messages from blocking those of another tenant.
+    The tenant's name keeps one tenant's messages from blocking those of another tenant. Raise
+    ``InvalidIdentifier`` if the result is too long. ``topic`` is used only in that error.
     """
     stored = scoped_name(given, sharing_tenant(OutboxMessage))
     if len(stored) > AGGREGATE_TYPE_LENGTH:
@@ -661,7 +665,8 @@ def _sealed(
 ) -> tuple[Any, str, str]:
     """Validate the payload of a registered event type, and encrypt its personal fields.
 
-    Return the payload as it will be stored, its JSON text and its blind index tag.
+    Return the payload as it will be stored, its JSON text and its blind index tag, which is empty
+    if there is none. ``later`` is passed to ``_subject_key()``.
     """
     __traceback_hide__ = True
     given = payload
@@ -777,9 +782,11 @@ def insert(
 def _write_one(
     database: Database, prepared: _Prepared, on_conflict: OnConflict, key: Key | None
 ) -> OutboxMessage | None:
-    """Write one message and send the ``message_enqueued`` signal.
+    """Write one message, send the ``message_enqueued`` signal, and return the saved message.
 
-    Neither happens if the message is dropped, for example because of its ``Unique`` key.
+    Nothing is written or sent in two cases. If a ``Unique`` key drops the message, return the
+    message that is waiting under that key. If ``on_conflict`` is ``"ignore"`` and the message id
+    exists, return None.
     """
     __traceback_hide__ = True
     row, instance = prepared

@@ -45,7 +45,10 @@ def form_problem(topic: str) -> str | None:
 
 
 def fitting_topic(*names: str) -> str:
-    """Join the names into a valid topic, replacing invalid characters and truncating to 255 bytes."""
+    """Join the names with dots into a valid topic of at most 255 bytes.
+
+    Whitespace, wildcards and control characters become dots, and a longer result is truncated.
+    """
     words = _NO_WORD.split(".".join(names).encode("utf-8", "replace").decode())
     topic = ".".join(filter(None, words))
     return topic.encode()[:255].decode(errors="ignore").rstrip(".")
@@ -98,11 +101,11 @@ def subscribes(pattern: str, topic: str) -> bool:
 
 
 def may_subscribe(pattern: str, topics: str) -> bool:
-    """Return False if the topic is for e-mail or incoming webhooks, and ``pattern`` does not ask
-    for them.
+    """Return whether a subscription with this pattern is allowed to receive ``topics``.
 
-    A pattern asks for them by starting with the same first word, so ``#`` alone does not.
-    ``topics`` is a topic or a pattern. For any other topic, return True.
+    ``topics`` is a topic or a pattern. If it is for e-mail or incoming webhooks, ``pattern`` must
+    start with the same first word, so ``#`` alone is not allowed. For all other topics, the result
+    is True. This function does not check whether the pattern matches.
     """
     return not topics.startswith(DOCUMENT_PREFIXES) or pattern.startswith(
         topics[: topics.index(".") + 1]
@@ -159,12 +162,15 @@ class TopicSelection:
 
     @property
     def is_everything(self) -> bool:
-        """Return whether every topic is selected."""
+        """Return whether ``default`` is true and no rule excludes a topic.
+
+        The patterns are not analysed, so the result is False for ``only(["#"])``.
+        """
         return self.default and all(selected for _, selected in self.rules)
 
     @property
     def is_nothing(self) -> bool:
-        """Return whether no topic is selected."""
+        """Return whether ``default`` is false and no rule selects a topic."""
         return not self.default and not any(selected for _, selected in self.rules)
 
     @classmethod
@@ -268,7 +274,7 @@ class Routes:
 
     @property
     def are_relayed(self) -> bool:
-        """Return whether any route needs a relay. None does if Debezium publishes every topic."""
+        """Return whether a relay is needed, which is the case unless Debezium publishes every route."""
         return any(route.kind is not Kind.DEBEZIUM for route in self.routes)
 
     @property
@@ -301,11 +307,15 @@ class Routes:
         return self._select([route.target in targets for route in self.routes])
 
     def publishers_of(self, topics: TopicSelection) -> set[str]:
-        """Return the aliases of the publishers to which the selected topics can be routed."""
+        """Return the aliases of the publishers of the routes that ``matching(topics)`` returns."""
         return set(self.matching(topics).publishers)
 
     def matching(self, topics: TopicSelection) -> Routes:
-        """Return only the routes whose pattern can match one of the selected topics."""
+        """Return the routes whose pattern can match one of the selected topics.
+
+        The result may include routes that no selected topic uses, because the selection's
+        exclusions and the precedence of earlier routes are ignored.
+        """
         patterns = ["#"] if topics.default else [each for each, chosen in topics.rules if chosen]
         return Routes(
             tuple(

@@ -1,9 +1,11 @@
 """Django signals that report what happened to messages, leases and brokers.
 
-They are sent with ``send_robust()``, so an exception in a receiver is logged and does not affect
-the sender. Only ``message_enqueued`` is sent inside the producer's transaction. The relay sends its
-signals after it has recorded the outcome. It also logs each outcome, with one record for each topic
-and reason rather than one for each message.
+They are sent with ``send_robust()``, so an exception in a receiver is logged and not raised. Only
+``message_enqueued`` is sent inside the producer's transaction. If one of its receivers aborts that
+transaction with a database error, ``enqueue`` raises ``EffectUndone``.
+
+The relay sends its signals after it has recorded the outcome. It also logs failures, with one
+record for each topic and reason rather than one for each message.
 """
 
 from __future__ import annotations
@@ -114,7 +116,10 @@ def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
 def send_message_dead(
     dead: Sequence[tuple[Claimed, Dead]], commands: str = "outbox_requeue or outbox_discard"
 ) -> None:
-    """Log that these messages were marked as dead, and send ``message_dead`` for each one."""
+    """Log that these messages were marked as dead, and send ``message_dead`` for each one.
+
+    ``commands`` names the management commands that the log record tells the operator to run.
+    """
     for messages, reason, fields in _by_topic_and_reason(dead):
         logger.error(
             "Marked %s as dead: %s (%s). Fix the cause, then run %s.",

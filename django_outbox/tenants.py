@@ -38,7 +38,10 @@ def current_tenant() -> str | None:
 
 
 def tenant_of(message: Message) -> str | None:
-    """Return the tenant that a message names. A project without tenants ignores the header."""
+    """Return the tenant's name from the message's header.
+
+    Return None if the message has no such header, or if ``OUTBOX_TENANTS`` is not set.
+    """
     if configured() is None or TENANT_HEADER not in message.headers:
         return None
     return str(message.headers[TENANT_HEADER])

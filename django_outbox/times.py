@@ -43,7 +43,10 @@ def as_element(moment: datetime | None) -> SafeString | str:
 
 
 def in_words(duration: timedelta) -> str:
-    """Format a duration in its two largest units, such as "3 min 5 s", "2 d 4 h" or "12 ms"."""
+    """Format a duration in at most two units, such as "3 min 5 s", "2 d 4 h" or "12 ms".
+
+    The sign of a negative duration is ignored.
+    """
     seconds = abs(duration.total_seconds())
     if 0 < (milliseconds := round(seconds * 1000)) < 1000:
         return f"{milliseconds} ms"
@@ -68,7 +71,10 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?([smhdw]?)", re.IGNORECASE)
 
 
 def duration(text: str) -> timedelta:
-    """Parse a duration such as ``90``, ``90s``, ``15m``, ``2h``, ``3d`` or ``1w`` for argparse."""
+    """Parse a duration such as ``90s``, ``15m``, ``2h``, ``3d`` or ``1w`` for argparse.
+
+    A number without a unit means seconds. Raise ``ArgumentTypeError`` if the text is invalid.
+    """
     found = _DURATION.fullmatch(text.strip())
     try:
         if found is not None:
@@ -81,9 +87,10 @@ def duration(text: str) -> timedelta:
 
 
 def moment_or_age(text: str) -> datetime | timedelta:
-    """Parse an ISO 8601 date or timestamp, or an age such as ``2h``, for argparse.
+    """Parse an ISO 8601 date or timestamp to a datetime, or an age such as ``2h`` to a timedelta.
 
-    A value without a UTC offset is interpreted in the project's time zone.
+    A value without a UTC offset is interpreted in the current time zone. Raise argparse's
+    ``ArgumentTypeError`` if the text is invalid, or if a clock change skips or repeats that time.
     """
     if _DURATION.fullmatch(text.strip()):
         return duration(text)

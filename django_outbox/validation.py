@@ -81,7 +81,10 @@ def _is_passed_on() -> bool:
 
 
 def topic_of(topic: object) -> str:
-    """Return the topic as a plain string. It must be dot-separated words of at most 255 bytes."""
+    """Return the topic as a plain string.
+
+    Raise ``InvalidTopic`` unless it consists of words separated by dots and has at most 255 bytes.
+    """
     if not isinstance(topic, str):
         raise InvalidTopic("…", "topic", f"must be a string, not {type(topic).__name__}.")
     plain = _exact_text(topic)
@@ -99,7 +102,10 @@ def _topic_problem(topic: str) -> str | None:
 
 
 def topic_of_class(kind: type[Any]) -> str:
-    """Return the topic for which this event class is registered. Raise unless there is exactly one."""
+    """Return the topic for which this event class is registered.
+
+    Raise ``UnknownTopic`` if there is none, and ``InvalidTopic`` if there are several.
+    """
     topics = sorted({each.topic for each in event_types_of(kind)})
     if len(topics) == 1:
         return topics[0]
@@ -126,7 +132,11 @@ def default_version(topic: str, kind: type[Any]) -> int:
 
 
 def check_class(topic: str, version: int, kind: type[Any]) -> None:
-    """Refuse a topic or a version that contradicts the class of the payload."""
+    """Check that the payload's class ``kind`` is registered for this topic and version.
+
+    Raise ``InvalidTopic`` or ``InvalidSchemaVersion`` if it is registered only for another topic or
+    version. A class that is not registered as an event type at all is accepted.
+    """
     own = event_types_of(kind)
     if not own or any(each.topic == topic and each.version == version for each in own):
         return
@@ -147,7 +157,7 @@ def check_class(topic: str, version: int, kind: type[Any]) -> None:
 
 
 def schema_version_of(topic: str, version: int) -> int:
-    """Return the version if it is an integer from 1 to 32,767, or raise an error."""
+    """Return the version if it is an integer from 1 to 32,767, or raise ``InvalidSchemaVersion``."""
     if not _is_whole(version) or not 1 <= version <= _LARGEST_VERSION:
         raise InvalidSchemaVersion(
             topic, "schema_version", f"must be a whole number from 1 to {_LARGEST_VERSION:,}."
@@ -156,7 +166,10 @@ def schema_version_of(topic: str, version: int) -> int:
 
 
 def message_id_of(topic: str, message_id: UUID | str) -> UUID:
-    """Return the caller's message id as a UUID. Every UUID except the nil UUID is accepted."""
+    """Return the caller's message id as a UUID.
+
+    Raise ``InvalidMessageId``, which names ``topic``, if the id is not a UUID or is the nil UUID.
+    """
     try:
         chosen = message_id if isinstance(message_id, UUID) else UUID(message_id)
     except (ValueError, TypeError, AttributeError):
@@ -173,7 +186,11 @@ def message_id_of(topic: str, message_id: UUID | str) -> UUID:
 
 
 def aggregate_of(topic: str, aggregate: Aggregate) -> tuple[str, str]:
-    """Return the aggregate's type and id as strings. Both are empty if there is no aggregate."""
+    """Return the aggregate's type and id as strings. Both are empty if ``aggregate`` is None.
+
+    The type of a model instance is its label, such as ``billing.invoice``. Raise
+    ``InvalidIdentifier``, which names ``topic``, if the aggregate is invalid or not saved.
+    """
     if aggregate is None:
         return "", ""
     if isinstance(aggregate, Model):
@@ -223,7 +240,11 @@ def _is_object_id(value: object) -> bool:
 
 
 def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
-    """Return an id as a string. It may have at most 255 bytes and no control characters."""
+    """Return an id, such as an aggregate id or a correlation id, as a string.
+
+    Raise ``InvalidIdentifier`` if it has an unsupported type, more than 255 bytes or control
+    characters. ``topic`` and ``field`` are used only in that error.
+    """
     if isinstance(value, str):
         text = _exact_text(value)
     elif _is_whole(value) or isinstance(value, UUID) or _is_object_id(value):
@@ -246,13 +267,20 @@ def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
 
 
 def niceness_of(call: Any) -> int:
-    """Return the negated priority of a Django task. Among due tasks, the lowest value runs first."""
+    """Return the negated priority from the payload of a Django task, or 0 if it has no valid one.
+
+    Among due tasks, the lowest value runs first.
+    """
     priority = call.get("priority") if isinstance(call, dict) else None
     return -priority if isinstance(priority, int) and abs(priority) <= 100 else 0
 
 
 def sequence_of(topic: str, sequence: int | None) -> int | None:
-    """Return the sequence if it is from 0 to 2^63 - 1. A handler may forward a negative one."""
+    """Return the sequence if it is None or an integer from 0 to 2^63 - 1, or raise ``InvalidSequence``.
+
+    While a handler runs, a negative number is accepted too, because the handler may be forwarding
+    it.
+    """
     if sequence is None:
         return None
     smallest = -_LARGEST_SEQUENCE if _is_passed_on() else 0
@@ -267,7 +295,8 @@ def headers_of(
     """Return a validated copy of the caller's headers, and its JSON text.
 
     Floats are converted to strings, because AMQP clients truncate them. They are not refused, so
-    that a handler can forward the headers of a message that it received.
+    that a handler can forward the headers of a message that it received. Raise ``InvalidHeader``,
+    which names ``topic``, if the headers cannot be sent.
     """
     if not headers:
         return {}, "{}"
@@ -291,7 +320,11 @@ def headers_of(
 def due_of(
     topic: str, available_at: datetime | None, delay: timedelta | float | None
 ) -> tuple[datetime | None, timedelta]:
-    """Return the validated due time and delay. A delay is measured by the database's clock."""
+    """Validate the scheduling arguments of ``enqueue``, and return ``(available_at, delay)``.
+
+    An argument that was not given is returned as None or as a zero delay, respectively. Raise
+    ``InvalidSchedule``, which names ``topic``, if both are given or one is invalid.
+    """
     if available_at is None and delay is None:
         return None, timedelta(0)
     if available_at is not None and delay is not None:
@@ -375,7 +408,12 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,39}")
 
 
 def event_type_of(topic: str, schema_version: int) -> EventType | None:
-    """Return the event type that the payload must match, or None if the topic has none."""
+    """Return the event type that is registered for this topic and version, or None if the topic has none.
+
+    Raise ``InvalidSchemaVersion`` if only other versions of the topic are registered. With
+    ``REQUIRE_EVENT_TYPES``, raise ``UnknownTopic`` instead of returning None, except for Django
+    tasks.
+    """
     found = find_event_type(topic, schema_version)
     if found is not None:
         return found
@@ -400,10 +438,10 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
 
 
 def check_marks(event_type: EventType, kind: type[Any], tree: Any) -> None:
-    """Raise ``InvalidPayload`` if the payload's class marks a field as personal but the event type
-    does not.
+    """Raise ``InvalidPayload`` if the payload's class marks a field as personal but the event type does not.
 
-    That field would otherwise be stored in plaintext.
+    That field would otherwise be stored in plaintext. ``kind`` is the payload's class, and ``tree``
+    is the payload, decoded from its JSON text.
     """
     __traceback_hide__ = True
     if member := unprotected_member(kind, tree, event_type.sensitive_fields.protect):
@@ -453,12 +491,14 @@ def _differs(argument: str, pointer: str, *, is_given: bool) -> str:
 
 
 def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = False) -> None:
-    """Refuse a payload with a field that another service encrypted for a different event.
+    """Raise ``InvalidPayload`` if a field was encrypted by another service for a different event.
 
-    This function finds encrypted fields that are plain dicts. ``SealedMember`` objects are refused
-    elsewhere. ``is_copy`` means that ``tree`` was built from an instance of an event class, so all
-    its encrypted fields are plain dicts. If ``is_copy`` is false and the project has no keyring,
-    nothing is checked, because the project may be forwarding fields that its consumers can decrypt.
+    ``tree`` is the payload, decoded from its JSON text, and ``is_copy`` says that it was built from
+    an instance of an event class. If ``is_copy`` is false and the project has no keyring, nothing
+    is checked, because the project may be forwarding fields that its consumers can decrypt.
+
+    Only encrypted fields that are plain dicts are found here. ``json_text()`` refuses
+    ``SealedMember`` objects.
     """
     __traceback_hide__ = True
     if not is_copy and DEFAULT not in encryption_settings().providers:
@@ -482,10 +522,9 @@ def _sealed_elsewhere(kid: str | None, owner: str) -> str:
 
 
 def _keeps_its_shape(topic: str, payload: Any, limit: int | None) -> bool:
-    """Return whether the payload survives being stored as JSON, as far as its structure is
-    concerned.
+    """Return whether all dict keys in the payload are strings and it is at most ``MAX_DEPTH`` deep.
 
-    All dict keys must be strings, and the nesting must not be too deep for any supported database.
+    Raise ``MessageTooLarge`` if the payload is far larger than ``limit`` bytes.
     """
     __traceback_hide__ = True
     estimate = SizeEstimate()
@@ -493,7 +532,11 @@ def _keeps_its_shape(topic: str, payload: Any, limit: int | None) -> bool:
 
 
 def refuse_oversized(topic: str, value: Any) -> None:
-    """Refuse an instance or a task's arguments before converting them, if they are far too large."""
+    """Check the size of an event instance or of a task's arguments, before they are converted to JSON.
+
+    Raise ``MessageTooLarge`` if the value is far larger than ``MAX_MESSAGE_BYTES``, and
+    ``InvalidPayload`` if it is nested far too deeply.
+    """
     __traceback_hide__ = True
     estimate = SizeEstimate(field_values(value.__class__))
     # Allow more levels here, because some instances add none in JSON, such as pydantic's RootModel.
@@ -523,9 +566,9 @@ def _is_shallow(
 def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | None = None) -> str:
     """Return the payload as JSON text, or raise ``InvalidPayload`` if it cannot be stored.
 
-    If a handler enqueues an event, characters that databases cannot store are replaced with U+FFFD,
-    because the handler may be forwarding them. A payload that is far larger than ``limit`` bytes
-    raises ``MessageTooLarge`` without being serialised.
+    If ``is_event`` is true and a handler is running, characters that databases cannot store are
+    replaced with U+FFFD instead, because the handler may be forwarding them. A payload that is far
+    larger than ``limit`` bytes raises ``MessageTooLarge`` without being serialised.
     """
     __traceback_hide__ = True
     try:
@@ -636,9 +679,10 @@ def _members(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any
 
 
 def _place(path: tuple[Any, ...]) -> str:
-    """Format the path as a JSON pointer (RFC 6901).
+    """Return the start of an error message that names a path in the payload, such as ``at /items/0:``.
 
-    Unusual dict keys are masked, because they may contain personal data.
+    The result is empty for an empty path. Unusual dict keys are masked, because they may contain
+    personal data.
     """
     if not path:
         return ""

@@ -87,7 +87,11 @@ def cancel(
 
 
 def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
-    """Run a cancellation in the caller's transaction, or in a new one if none is open."""
+    """Call ``work`` with the outbox's database, and return its result.
+
+    It runs in the caller's transaction, or in a new one if none is open. Raise
+    ``NotSupportedError`` on MongoDB, where messages cannot be cancelled.
+    """
     database = database_for(outbox_alias())
     if database.vendor == "mongodb":
         raise NotSupportedError(_NOT_ON_MONGODB)
@@ -138,7 +142,10 @@ def _cancel_by_key(database: Database, name: str) -> Cancellation:
 
 
 def cancel_message(database: Database, message_id: UUID) -> Cancellation:
-    """Cancel the message with this stored id in the open transaction."""
+    """Cancel the message with this ``message_id`` unless it has been attempted, and return the result.
+
+    A transaction must be open. The message's tenant is not checked.
+    """
     state, message = _lock_if_waiting(database, message_id)
     if message is not None:
         _discard(database, message, _CANCELLED)
@@ -312,7 +319,10 @@ class _NoLongerWaiting(Exception):
 
 
 def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, OutboxMessage | None]:
-    """Return the message's state. If it is waiting, lock it and its deliveries and return it too."""
+    """Return the message's state, and the message if it is still waiting for its first attempt.
+
+    A waiting message and its deliveries are locked. In any other state, the second value is None.
+    """
     rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
     # Read without a lock first: a lock on a message in flight would delay its relay or worker.
     state, seen = _read_state(database, rows, lock=False)
@@ -384,7 +394,7 @@ def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, 
 
 
 def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
-    """Discard a locked, waiting message and its deliveries. Their retention starts now."""
+    """Mark a locked, waiting message and its deliveries as discarded. Their retention period starts now."""
     if message.status == Status.PUBLISHED:
         # Without its lease token, a worker that has claimed the delivery can no longer start it.
         Delivery.objects.using(database.alias).filter(message_id=message.message_id).update(

@@ -70,9 +70,9 @@ class Breakers:
         self._probes: dict[str, Probe] = {}
 
     def reachable(self, full: Collection[str] = ()) -> TopicSelection:
-        """Return the topics whose broker is not known to be down and whose publisher has capacity.
+        """Return the topics whose broker is not known to be down and whose publisher is not in ``full``.
 
-        ``full`` names the publishers that cannot take another batch.
+        ``full`` has the aliases of the publishers that cannot take another batch.
         """
         ready = self._breakers.keys() - self.outages.keys() - set(full)
         if len(ready) == len(self._breakers):
@@ -92,7 +92,10 @@ class Breakers:
             self._open(alias, down.reason, began)
 
     def seconds_to_probe(self) -> float:
-        """Return the seconds until ``probe()`` should be called, or infinity if all brokers are up."""
+        """Return the seconds until ``probe()`` should be called to test a broker or collect a result.
+
+        Return infinity if no broker is down and no test is running.
+        """
         if self._probes:
             return _PROBE_POLL
         due = min((self._breakers[alias].next_probe for alias in self.outages), default=inf)

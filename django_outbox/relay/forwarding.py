@@ -94,7 +94,10 @@ class Forwarder:
         self._looks_at = 0.0
 
     def seconds_to_look(self) -> float:
-        """Return how long an idle relay may sleep before a delivery becomes due."""
+        """Return how many seconds an idle relay may sleep until the next known delivery is due.
+
+        The result is at least the shortest poll interval, and is infinity if no delivery is known.
+        """
         return max(self._due_at - monotonic(), self._poll)
 
     def holds(self, batch: Batch) -> bool:
@@ -125,9 +128,10 @@ class Forwarder:
                 yield lane.name, batch
 
     def _find_aliases(self) -> set[str]:
-        """Return the publishers that may have deliveries.
+        """Return the aliases of the publishers for which this relay has to look for deliveries.
 
-        These include a publisher that is now alone on its route, if it had deliveries under earlier settings.
+        These are the publishers of routes that name several, and publishers that got deliveries
+        under earlier settings. Publishers that themselves create deliveries are left out.
         """
         if self._database.vendor == "mongodb":
             return set()
@@ -254,8 +258,7 @@ class Forwarder:
         return {row_id: now - since for row_id, since, now in times if now and since}
 
     def prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
-        """Extend the lease of a batch of deliveries, and give those in ``waiting`` back to other
-        relays.
+        """Extend the lease of a batch of deliveries, and release those whose ids are in ``waiting``.
 
         Return the batch without the released deliveries, or the unchanged batch if the database is
         down.
@@ -274,7 +277,11 @@ class Forwarder:
         decided: Mapping[int, Settlement],
         pause: Callable[[float], bool],
     ) -> Totals:
-        """Record the outcome of each delivery in one transaction, and report the failures."""
+        """Store the outcomes of a batch of deliveries, report the failures, and return the counts.
+
+        ``decided`` has the outcomes by delivery id. If the database is down, ``pause`` is called to
+        sleep between tries. It returns False to stop trying.
+        """
         batch = part.batch
         held, alias = self._held.pop(batch.token), self._publisher_of.pop(batch.token)
         self._batch_size.record(alias, part.receipts.values(), batch.started, monotonic())

@@ -3,10 +3,10 @@
 While no topic is paused, a claim only has an extra condition that makes it return nothing if a
 pause has just been created. During a pause, the relay first inspects the rows that the claim would
 take. It *parks* the paused ones by moving their due time far into the future, and claims only the
-rest. That step alone keeps messages in order.
+rest. This inspection is enough to keep messages in order.
 
-Two scans keep the table tidy. One parks paused rows that no claim has reached, and the other
-restores parked rows whose pause has ended.
+In addition, two scans run between claims. One parks paused rows that no claim has reached, and the
+other restores the due time of parked rows whose pause has ended.
 """
 
 from __future__ import annotations
@@ -69,19 +69,25 @@ class PauseGate:
 
     @property
     def seconds_to_look(self) -> float:
-        """Return how long an idle relay may sleep without missing the end of a pause."""
+        """Return how many seconds an idle relay may sleep before it checks whether a pause has ended.
+
+        Return infinity if the relay knows of no pause of topics.
+        """
         return INTERVAL if self.watch.paused.topic_pauses else inf
 
     def look_again(self) -> None:
-        """Discard the cached pauses, so that the next claim reads them again and restarts its
-        scans.
+        """Discard the cached pauses, so that the next claim reads them from the database again.
+
+        The scans that hide and restore paused messages then start from the beginning too.
         """
         self.watch.forget()
         self._is_fresh, self._swept_for = True, Paused()
 
     def claim(self, limits: Limits, leased_by: str) -> Batch | None:
-        """Claim a batch like ``Database.claim()``, but skip paused messages and those that wait for
-        them.
+        """Claim a batch of due messages, except paused messages and later ones of their aggregates.
+
+        ``leased_by`` is the relay's name. Return None if nothing was claimed. ``has_more`` then
+        says whether to claim again at once.
         """
         self.has_more = False
         if self._is_fresh:

@@ -78,9 +78,10 @@ class Heartbeat:
         return max(self._next - monotonic(), 0.0)
 
     def beat(self, totals: Totals, outages: Mapping[str, Outage], *, stopped: bool = False) -> None:
-        """Update the row if a heartbeat is due, the outages have changed, or the relay has stopped.
+        """Write the relay's counters and broker outages to its ``RelayProcess`` row.
 
-        Database errors are logged and not raised. Nothing is written if a transaction is open.
+        The row is written only if a heartbeat is due, the outages have changed, or ``stopped`` is
+        true, and never while a transaction is open. Database errors are logged and not raised.
         """
         if monotonic() < self._next and outages == self._outages and not stopped:
             return
@@ -212,14 +213,22 @@ class BrokerProbes:
 
     def __init__(self, publishers: Mapping[str, Publisher]) -> None:
         self.answers: dict[str, str] = {}
-        """For each publisher that has been probed, an empty string if its broker is up, or else the reason."""
+        """For each publisher that has been probed, an empty string if its broker is up, or else the reason.
+
+        The string is also empty while the publisher's circuit breaker is open, because the breaker
+        reports that outage.
+        """
         self._publishers = publishers
         self._probes: dict[str, Probe] = {}
         self._next_probe = 0.0
 
     @property
     def all_answer(self) -> bool:
-        """Return whether every broker answered its last probe."""
+        """Return whether every broker has been tested, and its last test succeeded.
+
+        A broker whose circuit breaker is open counts as a success, so check the circuit breakers
+        too.
+        """
         return len(self.answers) == len(self._publishers) and not any(self.answers.values())
 
     def __call__(self, condition: Condition) -> None:

@@ -100,9 +100,9 @@ class Relay:
         :param settings: The parsed settings. The default is the ``OUTBOX`` setting.
         :param publisher_for: A function that returns the publisher for an alias.
         :param topics: The topics to publish. The default is all topics.
-        :param by_priority: Whether to claim tasks by priority instead of by the time they became
-            due.
+        :param by_priority: Whether to claim only Django tasks, starting with the highest priority.
         :param watcher: A function that receives the relay's condition after each loop iteration.
+        :param probes: The broker tests whose results the relay stores with its heartbeat.
         :param label: Added to the relay's name, which tells the relays of one process apart.
         :raises ImproperlyConfiguredOutbox: If a publisher cannot be created, or may take longer
             than the lease allows.
@@ -242,9 +242,9 @@ class Relay:
         self._heartbeat.beat(self.totals, self._breakers.outages, stopped=True)
 
     def _turn(self) -> bool:
-        """Run one loop iteration: claim at most one batch, and record the outcome of at most one.
+        """Run one loop iteration: claim and publish due messages, and settle a batch that has finished.
 
-        Return False if nothing was claimed and no batch was in flight.
+        Return False if there was nothing to claim and no batch was in flight.
         """
         self._may_find_more |= self._unroutable.make_due()
         # Settle only one batch between two claims. Receipts of several batches often arrive
@@ -264,7 +264,10 @@ class Relay:
         return has_worked
 
     def _turn_or_sleep(self, stop: Stop, wakeup: Wakeup) -> bool:
-        """Run one loop iteration. Sleep if nothing is due, and wait if the database is down."""
+        """Run one loop iteration, and return True so that the loop continues.
+
+        Sleep if nothing is due, and wait if the database is down.
+        """
         try:
             self._breakers.probe()
             if self._turn():
@@ -302,10 +305,11 @@ class Relay:
         return self._blocked_claims % BLOCKED_CLAIM_INTERVAL == 0
 
     def _claim(self) -> bool:
-        """Claim a batch and pass it to its publishers. Return whether a batch was claimed.
+        """Claim a batch and pass it to its publishers. Return whether there was anything to do.
 
-        The result is False if no message can be claimed now. It is also False if no publisher can
-        take messages, because each one's broker is down or it has too many batches in flight.
+        The result is True if a batch was claimed, or if a pause makes it worth claiming again at
+        once. It is False if no message can be claimed now, or if every publisher's broker is down
+        or has too many batches in flight.
         """
         began = monotonic()
         limits = self._limits_now(self._in_flight.full_publishers)
@@ -493,7 +497,10 @@ class Relay:
             self._postponed.record(part.receipts)
 
     def _deletes_published(self, part: InFlightBatch) -> bool:
-        """Return whether to delete these messages once they are published, instead of leaving that to pruning."""
+        """Return whether to delete the batch's messages as soon as they are published.
+
+        That is the case if ``RETENTION["published"]`` is zero and no delivery needs the messages.
+        """
         if self.settings.retention.published != timedelta(0):
             return False
         if creates_deliveries(self._publishers.get(part.publisher or "")):
@@ -539,7 +546,7 @@ class Relay:
         self._pause(retry_delay(self._database_failures, DATABASE_BACKOFF).total_seconds())
 
     def _pause(self, seconds: float) -> bool:
-        """Sleep during a database outage. Return False if the shutdown timeout has passed."""
+        """Sleep during a database outage. Return False if a stop was requested over ``SHUTDOWN_TIMEOUT`` ago."""
         if self._stop is None or self._stop.is_set:
             sleep(seconds)
         else:

@@ -132,7 +132,11 @@ class ClaimCursor:
         return self._due_since if now < self.ends else None
 
     def record_claim(self, rows: int, began: float, now: float) -> bool:
-        """Record a finished claim. Return True if it was slow for its number of rows."""
+        """Record a claim that ran from ``began`` to ``now`` and returned this many rows.
+
+        Return True if it was slow for that number of rows, which means that it had to skip many
+        others.
+        """
         seconds = now - began - self._round_trip
         is_slow_and_empty = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
         if not rows and began >= self.ends:  # This claim scanned from the first row.
@@ -149,7 +153,10 @@ class ClaimCursor:
         self._round_trip = min(seconds, self._round_trip + 0.001)
 
     def advance(self, reached: datetime, began: float, now: float) -> None:
-        """Move the cursor to the due time that a slow claim has reached."""
+        """Make the next claims start shortly before ``reached``, the due time that a slow claim got to.
+
+        ``began`` and ``now`` are the monotonic times at which that claim started and ended.
+        """
         self._due_since = reached - _LATE_COMMIT
         if began >= self.ends:  # This claim scanned from the first row.
             self.ends = now + min(_REREAD_FACTOR * (now - began), _REREAD_CAP)
@@ -186,20 +193,27 @@ class BatchSize:
     """
 
     def rows(self, full_publishers: Collection[str] = ()) -> int:
-        """Return the size of the next claim, ignoring publishers that cannot take another batch."""
+        """Return how many rows the next claim may take, which is the slowest publisher's batch size.
+
+        The publishers in ``full_publishers`` are ignored, because they cannot take another batch.
+        """
         sizes = (rows for alias, rows in self._slow.items() if alias not in full_publishers)
         return min(sizes, default=self.most)
 
     def grow(self, busy_publishers: Collection[str]) -> None:
-        """Double the batch size of each slow publisher that is idle. Call it after a full batch.
+        """Double the reduced batch size of each slow publisher that is not in ``busy_publishers``.
 
-        Otherwise an idle slow publisher would keep the batches of all other publishers small.
+        Call this after a claim that returned a full batch. Otherwise an idle slow publisher would
+        keep the batches of all other publishers small.
         """
         for alias in self._slow.keys() - set(busy_publishers):
             self._fit(alias, 2 * self._slow[alias])
 
     def record(self, alias: str, receipts: Collection[Receipt], began: float, now: float) -> None:
-        """Adjust a publisher's batch size to the time it needed for its part of a batch."""
+        """Adjust a publisher's batch size, given that it took from ``began`` to ``now`` for these receipts.
+
+        Nothing changes if a receipt reports that the broker is down.
+        """
         seconds = max(now - began, 0.001)
         if seconds <= self.lease / 2 and alias not in self._slow:
             return
@@ -227,7 +241,11 @@ class Postponements:
     """The ids of the rows that were postponed since any message last had a different outcome."""
 
     def record(self, receipts: Mapping[int, Receipt]) -> None:
-        """Record the receipts of a batch, by row id."""
+        """Record a batch's receipts, which are keyed by row id.
+
+        Set ``are_repeating`` if all its rows were postponed again, and no message has had another
+        outcome since they were last postponed.
+        """
         if any(each.outcome is not Outcome.POSTPONED for each in receipts.values()):
             self._rows.clear()
         elif receipts:
@@ -284,13 +302,14 @@ def settlements(
     unroutable: UnroutablePolicy,
     rng: random.Random = _random,
 ) -> dict[int, Settlement]:
-    """Decide for each claimed message whether it is published, retried, dead or released.
+    """Decide for each claimed message whether it is published, retried, dead, expired or released.
 
-    Return these decisions by row id.
+    Return these decisions by row id, which is also the key of ``receipts``.
 
-    A row without a receipt is released, because it was not sent or the broker has not answered. For
-    each unroutable topic, one message is retried soon to detect when the topic is routable again.
-    The topic's other messages wait increasingly long.
+    A row without a receipt is released, because it was not sent or the broker has not answered. But
+    a row that had no attempts left when it was claimed is dead. For each unroutable topic, one
+    message is retried soon to detect when the topic is routable again. The topic's other messages
+    wait increasingly long.
     """
     found: dict[int, Settlement] = {}
     probing = set[str]()
@@ -334,8 +353,7 @@ def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
 def settlement(
     receipt: Receipt, attempts: int, policy: RetryPolicy, rng: random.Random = _random
 ) -> Settlement:
-    """Decide from a publisher's receipt whether the message is published, retried, dead or
-    released.
+    """Decide from a publisher's receipt whether the message is published, retried, dead, expired or released.
 
     ``attempts`` includes the current attempt.
     """
@@ -362,7 +380,8 @@ def _postponed(
 ) -> Retry:
     """Return a settlement that retries the message later without counting this attempt.
 
-    The delay is the one that the receipt requests, or otherwise grows with the message's age.
+    The delay is the one that the receipt requests, but at least ``policy.base``. If the receipt
+    requests none, the delay grows with the message's age, up to ``longest``.
     """
     message = claimed.message
     if receipt.delay is not None:
@@ -403,14 +422,19 @@ def _unroutable(
 
 
 def is_exhausted(attempts: int, policy: RetryPolicy) -> bool:
-    """Return whether a claimed row exceeds ``max_attempts`` because its last attempt never ended."""
+    """Return whether a message that was just claimed has no attempts left, and must not be sent.
+
+    ``attempts`` includes the attempt that this claim has counted. It exceeds ``max_attempts`` if a
+    relay died or lost its lease during the last allowed attempt, or if the limit was lowered.
+    """
     return attempts > policy.max_attempts
 
 
 def exhausted(attempts: int) -> Dead:
-    """Return the decision to mark a message as dead because every attempt ended in a relay crash.
+    """Return the decision to mark a message as dead because it had no attempts left when it was claimed.
 
-    An attempt during which the relay lost its lease counts as such a crash.
+    ``attempts`` includes the attempt that this claim has counted. The stored reason says that
+    relays died or lost their lease, which is the usual cause.
     """
     reason = f"the relay died or lost its lease in each of {attempts - 1} attempts"
     return Dead(reason, cause=Cause.ABANDONED.value, last_cause=Cause.ABANDONED)

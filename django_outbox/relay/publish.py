@@ -63,7 +63,7 @@ class InFlightBatch:
     """The publisher's alias, or None if no route matches the messages' topics."""
     batch: Batch
     receipts: dict[int, Receipt] = field(default_factory=dict)
-    """The receipts so far, by row id. A row without a receipt has not been sent."""
+    """The receipts so far, by row id. A row without one was not sent, or has no answer yet."""
     waiting: set[int] = field(default_factory=set)
     """The ids of rows that are still waiting for a publisher that runs in the relay's own thread.
     """
@@ -147,9 +147,11 @@ class InFlightBatches:
 
     @contextmanager
     def holding(self, batch: Batch) -> Iterator[InFlightBatch]:
-        """Keep the leases of claimed rows that wait to be published while the ``with`` block runs.
+        """Keep track of claimed rows that are not being published yet, while the ``with`` block runs.
 
-        If a slow handler blocks the relay's thread, the rows are released to other relays.
+        If a slow handler blocks the relay's thread for half of the lease, these rows are released
+        to other relays. Yield an ``InFlightBatch`` whose ``batch`` has the rows that are still
+        leased.
         """
         held = InFlightBatch(None, batch, waiting={each.row_id for each in batch.claimed})
         self._held.append(held)
@@ -173,8 +175,10 @@ class InFlightBatches:
         return not is_quick and len(self._inline) < len(self._in_flight)
 
     def publish_inline(self) -> None:
-        """Publish the messages whose publisher must run in the relay's own thread, or that have no
-        route.
+        """Publish, in this thread, the messages that ``send()`` did not hand to a worker thread.
+
+        Their publisher must run in the relay's own thread. Messages without a route are not sent,
+        and get a receipt that says that they are unroutable.
         """
         inline, self._inline = self._inline, []
         if inline:

@@ -45,7 +45,10 @@ DATABASE_BACKOFF = RetryPolicy(base=timedelta(seconds=0.2), cap=timedelta(second
 
 @dataclass(slots=True)
 class Totals:
-    """The number of messages for each outcome, for one batch, one drain or a relay's lifetime."""
+    """The number of messages for each outcome, for one batch, one ``drain()`` or a relay's lifetime.
+
+    ``lost`` counts the messages whose outcome could not be stored while the relay held their lease.
+    """
 
     claimed: int = 0
     published: int = 0
@@ -92,10 +95,11 @@ def settle(
     delete_published: bool,
     pause: Callable[[float], bool],
 ) -> Totals:
-    """Write the settlements, send their signals, and return the counts for each outcome.
+    """Store the outcomes of a batch, send their signals, and return the counts for each outcome.
 
-    If the database is down, ``pause`` is called to sleep between attempts. It returns False to stop
-    retrying.
+    ``settlements`` has the outcomes by row id. If ``delete_published`` is true, published rows are
+    deleted instead of updated. If the database is down, ``pause`` is called to sleep between
+    attempts. It returns False to stop retrying.
     """
     write = partial(database.settle, batch.token, settlements, delete_published=delete_published)
     return report(batch, settlements, write_patiently(database, batch, write, pause))
@@ -210,10 +214,10 @@ def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | N
 
 
 def prolong_lease(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
-    """Renew the batch's lease and release its ``waiting`` rows. Call it from a background thread.
+    """Renew the batch's lease, and release the rows whose ids are in ``waiting``.
 
-    Return the batch without the released rows. If the database is down, return the batch unchanged;
-    the caller tries again before the lease expires.
+    Call this from a background thread. Return the batch without the released rows. If the database
+    is down, return the batch unchanged; the caller tries again before the lease expires.
     """
     released = {each.row_id: Released() for each in batch.claimed if each.row_id in waiting}
     kept = tuple(each for each in batch.claimed if each.row_id not in waiting)

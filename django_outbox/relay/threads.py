@@ -1,7 +1,8 @@
 """A relay that sends e-mail in separate threads, so that a slow mail server cannot delay events.
 
-A mail server can take minutes for one mail. Each mailer therefore has its own relay, with its own database
-connection, batches and circuit breaker, and none of them can delay events.
+A mail server can take minutes for one mail. Each *mailer*, which is a configured mail backend,
+therefore has its own relay with its own batches and circuit breaker. In ``run()``, each of these
+relays also has its own thread and database connection.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ def without_mail(settings: OutboxSettings) -> OutboxSettings:
 
 
 class RelayWithMail(Relay):
-    """A relay that publishes events, and sends e-mail through one additional relay for each mailer.
+    """A relay that publishes events, and sends e-mail through one additional relay for each mail backend.
 
-    Commands and tasks use this class. It takes the same arguments as ``Relay``.
+    It takes the same arguments as ``Relay``. ``run()`` and ``drain()`` send e-mail, but
+    ``run_once()`` does not.
     """
 
     def __init__(
@@ -64,9 +66,10 @@ class RelayWithMail(Relay):
         )
 
     def drain(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
-        """Publish the due events and then send the due mail, all in this thread.
+        """Publish the due events and then send the due mail, all in this thread. Return the total counts.
 
-        Events and each mailer get an equal share of ``max_seconds``, so that none starves another.
+        ``max_seconds`` is divided among the events and the mail backends, so that each gets some
+        time.
         """
         if not self._mail_relays:
             return super().drain(max_seconds, stop)

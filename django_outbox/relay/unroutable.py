@@ -63,10 +63,10 @@ class UnroutableMessages:
         )
 
     def search(self) -> bool:
-        """Query the table for unroutable rows, at most every ten seconds. Return True if any are
-        found.
+        """Query the outbox for pending unroutable messages, and return whether there are any.
 
-        The query is needed because this relay does not see the results for other relays' topics.
+        If the last query was less than ten seconds ago, return False without a query. The query is
+        needed because this relay does not see the results for other relays' topics.
         """
         if monotonic() < self._search_at:
             return False
@@ -78,9 +78,10 @@ class UnroutableMessages:
         return True
 
     def make_due(self) -> bool:
-        """Make the waiting messages of newly routable topics due now.
+        """End the backoff of the unroutable messages whose topic has become routable again, and return True.
 
-        Return False if there is no such topic, or if the previous run was too recent.
+        Do nothing and return False if there is no such topic, or if this was done less than five
+        seconds ago.
         """
         if not self._routable_again or monotonic() < self._make_due_at:
             return False
