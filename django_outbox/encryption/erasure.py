@@ -25,11 +25,11 @@ from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
 from django_outbox.encryption import conf, journal, subject_keys
 from django_outbox.encryption.erasure_places import Erasure, Person, Place
-from django_outbox.encryption.exceptions import InvalidSubject, JournalError
+from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, JournalError
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.subject_columns import Columns, subject_fields
 from django_outbox.encryption.subject_keys import key_rows
-from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
+from django_outbox.encryption.subjects import Subject, SubjectLike, has_uuid, topic_subjects
 
 logger = logging.getLogger("django_outbox.encryption")
 
@@ -198,6 +198,10 @@ def _backups(rows: list[SubjectKey]) -> dict[str, str]:
 
 # After a restore.
 
+#: The name in ``Erasure.not_reached`` for data that was stored under the id of an erased person
+#: after a restore, and that may belong to somebody else.
+ID_IN_USE = gettext_noop("id in use again")
+
 
 def erase_again(*, dry_run: bool = False) -> Iterator[Erasure]:
     """Repeat the erasures that a database restore has undone, and yield a report for each.
@@ -211,6 +215,16 @@ def erase_again(*, dry_run: bool = False) -> Iterator[Erasure]:
         yield report
 
 
+def has_restored_data(entry: journal.Entry) -> bool:
+    """Return whether repeating the erasure in this journal entry would find data of the person."""
+    with journal.in_tenant_if_known(entry.tenant):
+        try:
+            report = _apply(entry.read(), dry_run=True)
+        except ErasureRefused:
+            return True
+    return report.had_key or bool(report.erased) or ID_IN_USE in report.not_reached
+
+
 def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
     using, subject = subject_keys.keys_alias(), Subject.of(recorded.subject)
     report = Erasure(subject, dry_run, is_journalled=True)
@@ -219,7 +233,7 @@ def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
         row = next((each for each in rows if each.id == recorded.id), recorded)
         others = [each.generation for each in rows if each is not row]
         if row is recorded and recorded.generation in others:
-            # The person was stored again after the restore. Only the recorded key is erased.
+            # Another key was created for this id after the restore, and has the recorded key's place.
             row.digest = row.id
         is_current = all(each < row.generation for each in others)
         report.had_key = bool(row.wrapped)
@@ -231,6 +245,15 @@ def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
             row.erased_at = recorded.erased_at
             row.wrapped_by = " ".join(sorted({*f"{row.wrapped_by} {recorded.wrapped_by}".split()}))
             _destroy(row, using, announce=is_current)
+        # A key from begin_anew() has a higher generation, so this one was created after the restore.
+        if any(each.wrapped and each.generation <= row.generation for each in rows if each != row):
+            if has_uuid(subject) and row.tenant == subject_keys.active_tenant():
+                return erase(subject, dry_run=dry_run)
+            report.not_reached[ID_IN_USE] = gettext(
+                "Data was stored under this id after the restore. A restore also resets sequences,"
+                " so the data may belong to another person. If it is the same person, erase them"
+                " again."
+            )
     return report
 
 
@@ -241,15 +264,27 @@ def keep_erasures(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) ->
     whole erasure is run now, because ``outbox_erase --again`` would afterwards see nothing left to
     do.
     """
-    stored = key_rows(using).filter(pk=instance.pk).first() if raw else None
-    if stored is None or bool(stored.wrapped) == bool(instance.wrapped):
+    if not raw:
         return
+    stored = key_rows(using).filter(pk=instance.pk).first()
     if instance.wrapped:
-        instance.wrapped, instance.erased_at = "", stored.erased_at
-        instance.wrapped_by = stored.wrapped_by
-    elif subject_keys.database_problem(using) is None:
-        with journal.in_tenant_if_known(instance.tenant):
-            _apply(instance, dry_run=False)
+        if stored is not None and not stored.wrapped:
+            instance.wrapped, instance.erased_at = "", stored.erased_at
+            instance.wrapped_by = stored.wrapped_by
+    elif subject_keys.database_problem(using) is not None:
+        return
+    elif stored is None:
+        # The database may have values from before the person had a key. Wait for the whole fixture,
+        # which may give the person a newer key. Skip a row that has lost its place in _apply().
+        if instance.digest != instance.id:
+            transaction.on_commit(partial(_apply_loaded, instance), using=using)
+    elif stored.wrapped:
+        _apply_loaded(instance)
+
+
+def _apply_loaded(row: SubjectKey) -> None:
+    with journal.in_tenant_if_known(row.tenant):
+        _apply(row, dry_run=False)
 
 
 # Export.

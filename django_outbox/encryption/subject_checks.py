@@ -7,12 +7,12 @@ from typing import Any
 
 from django.core import checks
 from django.core.checks import CheckMessage
-from django.core.exceptions import FieldDoesNotExist
+from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import Error, router
 from django.db.models import NOT_PROVIDED, AutoField, EmailField, GenericIPAddressField
 
 from django_outbox.encryption import conf, journal, subject_keys
-from django_outbox.encryption.erasure import declared_kinds
+from django_outbox.encryption.erasure import declared_kinds, has_restored_data
 from django_outbox.encryption.exceptions import JournalError
 from django_outbox.encryption.locations import database_identity
 from django_outbox.encryption.models import SubjectKey
@@ -92,6 +92,8 @@ def check_journal(
         return []
     try:
         living, unknown = journal.unapplied()
+        if not living:
+            living, unknown = _split_by_data(unknown)
         unrecorded = _count_unrecorded(databases)
     except JournalError as error:
         return [_message("E087", str(error), "Without the journal, a restore may go unnoticed.")]
@@ -103,7 +105,8 @@ def check_journal(
             f"{len(living):,} erased persons can be decrypted again, probably because a backup was"
             " restored."
         )
-        found.append(_message("E086", text, _AGAIN))
+        hint = f"{_AGAIN}. If migrations are pending, first run: manage.py migrate --skip-checks"
+        found.append(_message("E086", text, hint))
     if unknown:
         text = (
             f"The journal has {len(unknown):,} erasures that the database does not know, so data"
@@ -114,6 +117,19 @@ def check_journal(
         text = f"{unrecorded:,} erasures are not in the journal, so a restore would undo them."
         found.append(_message("W089", text, f"Check the journal's storage. {_AGAIN}"))
     return found
+
+
+def _split_by_data(entries: list[journal.Entry]) -> tuple[list[journal.Entry], list[journal.Entry]]:
+    """Split erasures whose key has no row into those with and without data in the database.
+
+    A backup can have a person's values without their key, if they are from before the subject was
+    declared. Erasures without data are only a warning, because every test database lacks them.
+    """
+    try:
+        with_data = set(filter(has_restored_data, entries))
+    except (Error, ImproperlyConfigured):
+        return [], entries  # Migrations are pending, or other checks report the settings.
+    return list(with_data), [each for each in entries if each not in with_data]
 
 
 def _count_unrecorded(databases: Sequence[str]) -> int:

@@ -94,6 +94,11 @@ def _id_text(kind: str, given: object) -> str:
     return str(UUID(text)) if _UUID.fullmatch(text) else text
 
 
+def has_uuid(subject: Subject) -> bool:
+    """Return whether the person's id is a UUID, which is never given to another person."""
+    return _UUID.fullmatch(subject.id) is not None
+
+
 def declaration(given: object, example: str) -> tuple[str, str]:
     """Validate the ``subject`` argument of a field or an event type, and return it as a tuple."""
     match given:

@@ -35,6 +35,7 @@ from tests.integration.erasure.conftest import (
     subject,
 )
 from tests.integration.erasure.models import Nurse, Patient
+from tests.integration.erasure.test_erasing import under_the_ring
 from tests.support import services
 from tests.support.tenants import HOOK, tenant
 
@@ -167,6 +168,67 @@ def test_a_check_fails_after_a_restore_until_the_journal_is_applied(rings):
     assert OutboxMessage.objects.get().index_tag == ""
     assert is_erased(subject(cem))
     assert pending() == {subject(cem): ["s1"], subject(ada): ["s1", "s2"]}
+
+
+def restore_without_a_key(person, name):
+    """Leave the person as a backup from before the subject was declared has them."""
+    SubjectKey.objects.all().delete()
+    under_the_ring(person, name, "Ada")
+
+
+@on_every_database
+def test_the_check_fails_for_restored_values_from_before_the_subject():
+    ada = patient()
+    erase(subject(ada))
+    restore_without_a_key(ada, "name")
+    assert problems() == ["E086"]
+    run("outbox_erase", "--again")
+    assert (problems(), stored(ada, "name")) == ([], "ob1.x")
+
+
+def test_loading_the_keys_erases_restored_values_from_before_the_subject(tmp_path):
+    ada = patient()
+    erase(subject(ada))
+    run("dumpdata", KEYS, "--output", str(tmp_path / "keys.json"))
+    restore_without_a_key(ada, "name")
+    run("loaddata", str(tmp_path / "keys.json"))
+    assert (problems(), stored(ada, "name")) == ([], "ob1.x")
+
+
+def test_loading_the_keys_spares_a_person_who_came_back(tmp_path):
+    ada = patient()
+    erase(subject(ada))
+    begin_anew(subject(ada))
+    ada.save()
+    run("dumpdata", KEYS, "--output", str(tmp_path / "keys.json"))
+    SubjectKey.objects.all().delete()
+    run("loaddata", str(tmp_path / "keys.json"))
+    assert Patient.objects.get().name == "Ada"
+
+
+@on_every_database
+def test_a_person_who_was_stored_again_after_a_restore_is_erased():
+    ada = patient()
+    erase(subject(ada))
+    SubjectKey.objects.all().delete()
+    ada.save()
+    assert problems() == ["E086"]
+    run("outbox_erase", "--again")
+    assert (problems(), stored(ada, "name"), is_erased(subject(ada))) == ([], "ob1.x", True)
+
+
+def test_a_number_that_is_in_use_again_after_a_restore_is_reported_and_not_erased(tmp_path):
+    erase(subject(nurse()))
+    for model in (Nurse, SubjectKey):
+        model.objects.all().delete()
+    nurse()
+    assert problems() == ["E086"]
+    with pytest.raises(CommandError, match="nurse:7"):
+        run("outbox_erase", "--again")
+    run("dumpdata", KEYS, "--output", str(tmp_path / "keys.json"))
+    SubjectKey.objects.all().delete()
+    run("loaddata", str(tmp_path / "keys.json"))
+    assert (problems(), Nurse.objects.get().integer) == ([], 7)
 
 
 def test_the_journal_spares_a_person_who_came_back():

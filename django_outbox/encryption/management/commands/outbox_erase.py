@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.encryption import journal
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.erasure import erase, erase_again
+from django_outbox.encryption.erasure import ID_IN_USE, erase, erase_again
 from django_outbox.encryption.erasure_places import Erasure
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.management import (
@@ -83,9 +83,6 @@ class Command(BaseCommand):
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
         self.show(report)
-        self.stdout.write("Not reached:")
-        for place, explanation in report.not_reached.items():
-            self.stdout.write(f"  {place}: {explanation}")
         if not (report.dry_run or report.is_journalled):
             raise CommandError(
                 "The person is erased, but the journal could not be written, so a restore would"
@@ -93,12 +90,18 @@ class Command(BaseCommand):
             )
 
     def show(self, report: Erasure) -> None:
-        """Print what was erased."""
+        """Print what was erased, and what was not reached."""
         verb = "would be erased" if report.dry_run else "is erased"
         note = "" if report.had_key else " The person had no key: unknown, or erased before."
+        if ID_IN_USE in report.not_reached:
+            verb, note = "is NOT erased", ""
         self.stdout.write(f"{report.subject} {verb}.{note}")
         for place, count in report.erased.items():
             self.stdout.write(f"  {place}: {count:,}")
+        if report.not_reached:
+            self.stdout.write("Not reached:")
+        for place, explanation in report.not_reached.items():
+            self.stdout.write(f"  {place}: {explanation}")
 
     def again(self, *, dry_run: bool) -> int:
         """Repeat the erasures that a restore has undone, and return their number.
@@ -106,9 +109,12 @@ class Command(BaseCommand):
         Erasures that are missing from the erasure journal are also added to it.
         """
         repeated = added = 0
+        in_use = set[str]()
         for report in erase_again(dry_run=dry_run):
             self.show(report)
             repeated += 1
+            if ID_IN_USE in report.not_reached:
+                in_use.add(str(report.subject))
         recorded = journal.key_ids()
         for location in locations_of(SubjectKey):
             with location.entered():
@@ -120,4 +126,9 @@ class Command(BaseCommand):
         self.stdout.write(
             f"{repeated:,} erasures {verb} repeated, and {added:,} {verb} added to the journal."
         )
+        if in_use:
+            raise CommandError(
+                f"These ids are in use again since the restore: {', '.join(sorted(in_use))}. Run"
+                " outbox_erase for each one that still belongs to the erased person."
+            )
         return repeated
