@@ -44,6 +44,10 @@ class IncomingWebhook(Message):
     """The name of the service that sent the webhook, which is its key in
     ``OUTBOX_WEBHOOKS["INCOMING"]``.
     """
+    account: str = field(default="", repr=False)
+    """The account whose secret signed the webhook, which is a key of the dict that ``SECRETS_FROM``
+    returned, as text. It is empty if one of ``SECRETS`` signed the webhook.
+    """
     event_type: str
     """The type of the event, such as ``invoice.paid``."""
     request_headers: Mapping[str, str] = field(repr=False)
@@ -73,11 +77,17 @@ class IncomingWebhook(Message):
 
 
 def store_webhook(
-    sender: Sender, event_id: str, event_type: str, body: str, headers: Mapping[str, str]
+    sender: Sender,
+    account: str,
+    event_id: str,
+    event_type: str,
+    body: str,
+    headers: Mapping[str, str],
 ) -> bool:
     """Store a verified webhook in the outbox. Return False if its event was already received.
 
-    The event's id is recorded in the same transaction, so that duplicates can be recognised.
+    The event's id is recorded in the same transaction, so that duplicates can be recognised. Each
+    tenant, sender and account has its own ids.
 
     If another request is storing the same event, this waits for its outcome.
     """
@@ -86,8 +96,15 @@ def store_webhook(
     # The sender chooses only the last words, so it cannot produce a topic of the project or of another sender.
     topic = fitting_topic(INCOMING_WEBHOOKS, sender.name, fitting_topic(event_type) or "unknown")
     # The digest is stored, so its derivation must never change.
-    digest = sha256(json.dumps([current_tenant(), sender.name, event_id]).encode()).hexdigest()
-    content = {"id": event_id, "type": event_type, "headers": dict(headers), "body": body}
+    identity = [current_tenant(), sender.name, account, event_id]
+    digest = sha256(json.dumps(identity).encode()).hexdigest()
+    content = {
+        "account": account,
+        "id": event_id,
+        "type": event_type,
+        "headers": dict(headers),
+        "body": body,
+    }
     # A relay drops a webhook that no stored consumer handles, and migrate may not have stored a new one yet.
     if consumers := consumers_for(topic):
         store_consumers(consumers)
@@ -138,6 +155,7 @@ def read_webhook(message: Message) -> IncomingWebhook:
     return IncomingWebhook(
         **{**common, "body": content["body"], "event_id": content["id"]},
         sender=message.topic.split(".")[1],
+        account=content["account"],
         event_type=content["type"],
         request_headers=CaseInsensitiveMapping(content["headers"]),
     )

@@ -24,7 +24,7 @@ class ReceivedWebhook(models.Model):
     """
 
     id = models.BigAutoField(primary_key=True)
-    # A hash of the tenant, the sender and the event's id, which may have any length and any characters.
+    # A hash of the tenant, the sender, the account and the event's id, which may be any text.
     digest = models.CharField(_("digest of the event id"), max_length=64, unique=True)
     sender = models.CharField(_("sender"), max_length=50)
     message_id = models.UUIDField(_("message id"))

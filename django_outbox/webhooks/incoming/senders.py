@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
+from uuid import UUID
 
 from django.conf import settings
 from django.http import HttpRequest
@@ -42,21 +43,25 @@ class Sender:
     tolerance: float
     """By how many seconds a signed timestamp may differ from this machine's clock."""
     secrets: tuple[str, ...] = field(repr=False)
-    secrets_from: Callable[[HttpRequest], Sequence[str]] | None
+    secrets_from: Callable[[HttpRequest], Mapping[Any, Sequence[str]] | None] | None
 
-    def secrets_for(self, request: HttpRequest) -> tuple[str, ...]:
-        """Return the secrets against which to verify the request's signature.
+    def secrets_for(self, request: HttpRequest) -> list[tuple[str, str]]:
+        """Return an (account, secret) pair for each secret that may have signed the request.
 
-        These are ``SECRETS``, and any that the function ``SECRETS_FROM`` returns for this request.
+        These are ``SECRETS``, whose account is empty, and those that the function ``SECRETS_FROM``
+        returns for this request.
         """
         __traceback_hide__ = True
-        found = self.secrets_from(request) if self.secrets_from else ()
+        pairs = [("", secret) for secret in self.secrets]
+        found = self.secrets_from(request) if self.secrets_from else None
         try:
-            return self.secrets + (_secrets(found, self.verifier) if found else ())
+            for account, secrets in _accounts(found).items():
+                pairs += [(str(account), each) for each in _secrets(secrets, self.verifier)]
         except WrongValue as wrong:
             raise ImproperlyConfiguredOutbox(
                 f"The result of {SETTING}[{self.name!r}]['SECRETS_FROM'] {wrong.what}"
             ) from None
+        return pairs
 
 
 def configured_senders() -> Mapping[str, Any]:
@@ -151,6 +156,21 @@ def _verifier(value: Any) -> Verifier | None:
         return found()
     except TypeError as error:
         raise WrongValue(f"cannot be instantiated: {error}") from None
+
+
+def _accounts(value: Any) -> dict[Any, Any]:
+    """Validate the result of ``SECRETS_FROM``, and return the accounts that have secrets."""
+    __traceback_hide__ = True
+    if value is None:
+        return {}
+    if not isinstance(value, Mapping) or not all(
+        isinstance(each, str | int | UUID) and each != "" for each in value
+    ):
+        raise WrongValue(
+            "must be None or a dict such as {account.pk: [secret]}. Each key is the id of an account:"
+            " a string that is not empty, an integer or a UUID."
+        )
+    return {account: secrets for account, secrets in value.items() if secrets not in ([], ())}
 
 
 def _secrets(value: Any, verifier: Verifier) -> tuple[str, ...]:

@@ -90,14 +90,14 @@ def _receive(http: HttpRequest, sender: Sender) -> bool:
     __traceback_hide__ = True
     request = WebhookRequest(http.headers, _read_body(http, sender))
     try:
-        _verify(request, sender, sender.secrets_for(http))
+        account = _verify(request, sender, sender.secrets_for(http))
         event_id, event_type = _identify(request, sender)
         kept = {
             name: http.headers[name]
             for name in sender.verifier.kept_headers
             if name in http.headers
         }
-        return store_webhook(sender, event_id, event_type, request.text, kept)
+        return store_webhook(sender, account, event_id, event_type, request.text, kept)
     except MessageTooLarge as error:
         raise _Refused("too_large", str(error).rstrip(".")) from None
     except (DatabaseError, KeyringError) as error:
@@ -123,10 +123,15 @@ def _read_body(request: HttpRequest, sender: Sender) -> bytes:
     return bytes(body)
 
 
-def _verify(request: WebhookRequest, sender: Sender, secrets: tuple[str, ...]) -> None:
+def _verify(request: WebhookRequest, sender: Sender, secrets: list[tuple[str, str]]) -> str:
+    """Check the request's signature and age, and return the account whose secret has signed it."""
     __traceback_hide__ = True
     try:
-        if not any(sender.verifier.is_signed(request, secret) for secret in secrets):
+        for candidate, secret in secrets:
+            if sender.verifier.is_signed(request, secret):
+                account = candidate
+                break
+        else:
             raise _Refused("bad_signature", "its signature matches none of the secrets")
         timestamp = sender.verifier.timestamp(request)
     except (ValueError, LookupError):
@@ -137,6 +142,7 @@ def _verify(request: WebhookRequest, sender: Sender, secrets: tuple[str, ...]) -
         raise _Refused(
             "stale", f"its timestamp is more than {sender.tolerance:g} s from this machine's clock"
         )
+    return account
 
 
 def _identify(request: WebhookRequest, sender: Sender) -> tuple[str, str]:

@@ -9,6 +9,7 @@ import standardwebhooks
 import stripe
 from django.utils.datastructures import CaseInsensitiveMapping
 
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.incoming import (
@@ -141,12 +142,37 @@ def test_a_stale_signature_stores_nothing(client, configure, sender, offset):
     assert post_webhook(client, f"/{sender}/", "a", timestamp=at).status_code == 200
 
 
+ACCOUNTS = {"acme": [f"{OLD_SECRET}-acme\r\n"], "beta": ["first", "second"], "new": []}
+
+
 def secrets_of_account(request):
-    return {"acme": [f"{OLD_SECRET}-acme\r\n"]}.get(request.resolver_match.kwargs["account"])
+    name = request.resolver_match.kwargs["account"]
+    return {name: ACCOUNTS[name]} if name in ACCOUNTS else None
 
 
 def test_secrets_can_depend_on_the_request(client, configure):
     configure(SECRETS_FROM=f"{__name__}.secrets_of_account")
     secret = f"{OLD_SECRET}-acme"
-    assert post_webhook(client, "/accounts/beta/", "a", secret=secret).status_code == 401
-    assert post_webhook(client, "/accounts/acme/", "a", secret=secret).status_code == 200
+    for name, status in {"beta": 401, "new": 401, "unknown": 401, "acme": 200}.items():
+        assert post_webhook(client, f"/accounts/{name}/", "a", secret=secret).status_code == status
+
+
+def test_each_account_has_its_own_event_ids(client, configure, handled):
+    configure(SECRETS_FROM=lambda request: {7: ["seven"], **ACCOUNTS})
+    answers = [
+        post_webhook(client, "/stripe/", "a", event_id="1", secret=secret).content
+        for secret in ("seven", "first", SECRET, "second", OLD_SECRET)
+    ]
+    assert answers == [*[b"stored"] * 3, *[b"duplicate"] * 2]
+    Outbox().drain()
+    assert [each.account for each in handled] == ["7", "beta", ""]
+
+
+@pytest.mark.parametrize(
+    "found", [["private"], {"": ["private"]}, {None: ["private"]}, {1: "private"}]
+)
+def test_secrets_without_an_account_are_a_mistake(client, configure, found):
+    configure(SECRETS_FROM=lambda request: found)
+    with pytest.raises(ImproperlyConfiguredOutbox, match="SECRETS_FROM") as raised:
+        post_webhook(client, "/stripe/", "a", secret="private")
+    assert "private" not in str(raised.value)
