@@ -228,6 +228,8 @@ class EndpointAdmin(_ModelAdmin):
             ),
             *["owner"] * (obj is not None),
             *["personal_fields"] * (not _may(request, "grant")),
+            # A grant applies to the personal fields of every topic that the endpoint subscribes to.
+            *["topics"] * (obj is not None and not self._may_change_url(request, obj)),
         )
 
     def get_form(self, request: HttpRequest, obj: Any = None, *args: Any, **kwargs: Any) -> Any:

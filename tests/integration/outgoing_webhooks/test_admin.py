@@ -62,7 +62,8 @@ def test_the_form_names_every_invalid_field(database):
 
 
 def test_permissions_guard_urls_secrets_grants_and_operations(endpoint, receiver):
-    made, granted = endpoint("/private"), endpoint("/private", personal_fields=["*"])
+    made = endpoint("/private")
+    granted = endpoint("/private", topics=["order.paid"], personal_fields=["*"])
     viewer, editor = staff("view_endpoint"), staff("change_endpoint")
     assert "/private" not in viewer.get(page("endpoint_change", made.pk)).text
     for name in ("secret", "rotate", "pause", "test", "replay"):
@@ -74,6 +75,8 @@ def test_permissions_guard_urls_secrets_grants_and_operations(endpoint, receiver
         each.refresh_from_db()
     assert (made.url, made.personal_fields) == (receiver.url("/mine"), [])
     assert (granted.url, granted.personal_fields) == (receiver.url("/private"), ["*"])
+    assert (made.topics, granted.topics) == (["order.*", "person.added"], ["order.paid"])
+    assert granted.max_concurrency == 5
 
 
 def test_a_secret_is_shown_only_on_request_and_that_is_recorded(endpoint):
