@@ -73,7 +73,7 @@ class InvoiceIssued:
 
 if settings.SEND_WEBHOOKS:
     # A project that always sends webhooks writes this as a decorator above @event_type.
-    webhook_event(owner="/customer/id")(InvoiceIssued)
+    webhook_event(owner="/customer/id", owner_model="billing.Customer")(InvoiceIssued)
 
 
 @event_type("invoice.paid", aggregate_id="/invoice_id")

@@ -56,6 +56,12 @@ class Migration(migrations.Migration):
                     ),
                 ),
                 (
+                    "owner_model",
+                    django_outbox.databases.columns.ExactCharField(
+                        blank=True, max_length=255, verbose_name="owner model"
+                    ),
+                ),
+                (
                     "tenant",
                     django_outbox.databases.columns.ExactCharField(
                         blank=True, max_length=255, verbose_name="tenant"

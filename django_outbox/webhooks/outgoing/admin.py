@@ -35,6 +35,7 @@ from django_outbox.operations.audit import Actor, audited
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.outgoing import endpoints as api
 from django_outbox.webhooks.outgoing.bulk_replay import BulkReplay
+from django_outbox.webhooks.outgoing.declarations import owner_models
 from django_outbox.webhooks.outgoing.forms import EndpointForm, ReplayForm, RotationForm
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.policy import ErrorClass
@@ -193,11 +194,11 @@ class EndpointAdmin(_ModelAdmin):
         return _visible_endpoints().order_by(*self.ordering)
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """Return the list's columns, with the tenant added if endpoints of several tenants are
-        shown.
-        """
+        """Return the list's columns, with the owner's model and the tenant if they tell owners apart."""
         return (
-            *self.list_display,
+            *self.list_display[:1],
+            *["owner_model"] * any(owner_models()),
+            *self.list_display[1:],
             *["tenant"] * (configured() is not None and not current_tenant()),
         )
 
@@ -207,9 +208,10 @@ class EndpointAdmin(_ModelAdmin):
         """
         sees_url = obj is None or self._may_change_url(request, obj)
         main = ("owner", "description", "url" if sees_url else "host", "topics", "personal_fields")
+        model = ["owner_model"] * (bool(obj.owner_model) if obj else any(owner_models()))
         status = ("state", "disabled_reason", "failing_since", "last_error", "waiting", "missed")
         return [
-            (None, {"fields": main}),
+            (None, {"fields": (*model, *main)}),
             *([(_("Status"), {"fields": status})] if obj else []),
             (_("Order and limits"), {"fields": ("ordered", "max_concurrency", "rate_limit")}),
         ]
@@ -226,7 +228,7 @@ class EndpointAdmin(_ModelAdmin):
                 "waiting",
                 "missed",
             ),
-            *["owner"] * (obj is not None),
+            *["owner", "owner_model"] * (obj is not None),
             *["personal_fields"] * (not _may(request, "grant")),
             # A grant applies to the personal fields of every topic that the endpoint subscribes to.
             *["topics"] * (obj is not None and not self._may_change_url(request, obj)),

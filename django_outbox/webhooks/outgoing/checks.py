@@ -65,7 +65,16 @@ def _declarations() -> Iterator[checks.CheckMessage]:
                 " the topic's route.",
                 id="django_outbox_webhooks.W001",
             )
-    if TENANT in declared_owners() and not getattr(django_settings, "OUTBOX_TENANTS", None):
+    plain = {each.owner for each in declared_owners() if not each.owner_model}
+    if len(fields := sorted(each for each in plain if isinstance(each, str))) > 1:
+        yield checks.Warning(
+            f"Webhook event types name different fields as their owner ({', '.join(fields)}), and no"
+            " owner_model. If the fields hold ids of different things, an event reaches the endpoints of"
+            " another owner that has the same id.",
+            hint="Add owner_model to each @webhook_event. If the ids cannot collide, silence this check.",
+            id="django_outbox_webhooks.W006",
+        )
+    if TENANT in plain and not getattr(django_settings, "OUTBOX_TENANTS", None):
         yield checks.Error(
             "An event type has @webhook_event(owner=TENANT), but OUTBOX_TENANTS is not set, so its events"
             " have no owner.",

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
+
+from django.apps import apps
+from django.db.models import Model
 
 from django_outbox.event_types.registry import InvalidEventType, all_event_types
 from django_outbox.event_types.schemas import member_at
@@ -27,10 +30,28 @@ class Owner(Enum):
 #: Pass this as ``owner`` for events and endpoints that belong to the active tenant as a whole.
 TENANT: Final = Owner.TENANT
 
-_declared: dict[tuple[str, int], str | Owner] = {}
+
+class Declaration(NamedTuple):
+    """The arguments of one ``@webhook_event``."""
+
+    owner: str | Owner
+    owner_model: str
+    """The label of the owner's model, such as ``shop.company``, or an empty string."""
 
 
-def webhook_event(*, owner: str | Owner) -> Callable[[Definition], Definition]:
+class OwnerKey(NamedTuple):
+    """An owner as the columns of ``Endpoint`` store it. Both are empty for the tenant itself."""
+
+    owner_model: str
+    owner: str
+
+
+_declared: dict[tuple[str, int], Declaration] = {}
+
+
+def webhook_event(
+    *, owner: str | Owner, owner_model: type[Model] | str | None = None
+) -> Callable[[Definition], Definition]:
     """Return a class decorator that lets an event type be sent to webhook endpoints.
 
     Write it above ``@event_type``. Each version of a topic has to opt in by itself.
@@ -40,9 +61,12 @@ def webhook_event(*, owner: str | Owner) -> Callable[[Definition], Definition]:
         non-empty string, a UUID or an integer. The decorator does not check the field's type, and an event with
         any other value reaches no endpoint. With ``TENANT``, the owner is the tenant that was active at
         ``enqueue()``.
+    :param owner_model: The model whose primary key the field holds, as a class or as a label such as
+        ``"shop.Company"``. The event then reaches only endpoints that were created for an instance of that model.
+        Without it, the event reaches only endpoints that were created for a plain id.
     :returns: A decorator that returns the class unchanged.
-    :raises InvalidEventType: If ``owner`` points to a personal field or to no field of the schema, or if the
-        event type's topic is one for Celery tasks or Django tasks.
+    :raises InvalidEventType: If ``owner`` points to a personal field or to no field of the schema, if
+        ``owner_model`` is not a model, or if the event type's topic is one for Celery tasks or Django tasks.
     :raises TypeError: If the class is not registered with ``@event_type``.
     """
 
@@ -52,12 +76,17 @@ def webhook_event(*, owner: str | Owner) -> Callable[[Definition], Definition]:
             raise TypeError(
                 f"{definition.__qualname__} is not an event type. Write @webhook_event above @event_type."
             )
+        label = "" if owner_model is None else model_label(owner_model)
         for each in registered:
             fields, problem = each.sensitive_fields, ""
             if each.topic.split(".")[0] in (DJANGO_TASKS, CELERY_TASKS):
                 problem = "a task message cannot be sent as a webhook."
+            elif label is None:
+                problem = (
+                    f"owner_model={owner_model!r} is not a model or a label such as 'shop.Company'."
+                )
             elif owner is TENANT:
-                pass
+                problem = "owner=TENANT cannot be combined with owner_model." if label else ""
             elif not (isinstance(owner, str) and owner.startswith("/") and fields.describe(owner)):
                 problem = (
                     f"owner={owner!r} does not point to a field in the schema. Use a JSON pointer such as"
@@ -70,7 +99,7 @@ def webhook_event(*, owner: str | Owner) -> Callable[[Definition], Definition]:
                 )
             if problem:
                 raise InvalidEventType(each.topic, each.version, problem)
-            _declared[each.topic, each.version] = owner
+            _declared[each.topic, each.version] = Declaration(owner, label or "")
         return definition
 
     return declare
@@ -83,9 +112,29 @@ def declared_events() -> set[tuple[str, int]]:
     return set(_declared)
 
 
-def declared_owners() -> set[str | Owner]:
-    """Return the distinct ``owner`` arguments that were passed to ``@webhook_event``."""
+def declared_owners() -> set[Declaration]:
+    """Return the distinct arguments that were passed to ``@webhook_event``."""
     return set(_declared.values())
+
+
+def owner_models() -> list[str]:
+    """Return the sorted labels of the models that own events. An empty label stands for plain ids."""
+    return sorted({each.owner_model for each in _declared.values() if each.owner is not TENANT})
+
+
+def model_label(model: Any) -> str | None:
+    """Return the label under which a model's instances own endpoints, or None if it is not a model.
+
+    ``model`` is a class or a label. A proxy model has the label of its concrete model.
+    """
+    if isinstance(model, str):
+        try:
+            model = apps.get_model(model, require_ready=False)
+        except (LookupError, ValueError):
+            return None
+    if not (isinstance(model, type) and issubclass(model, Model)):
+        return None
+    return (model._meta.concrete_model or model)._meta.label_lower
 
 
 def webhook_topics() -> list[str]:
@@ -98,21 +147,18 @@ def forget_webhook_event(topic: str, version: int) -> None:
     _declared.pop((topic, version), None)
 
 
-def owner_of(message: Message, tenant: str) -> str | None:
-    """Return the owner whose endpoints may receive the message, as stored in ``Endpoint.owner``.
-
-    An empty string stands for the tenant itself. None means that the message must not be sent as a
-    webhook.
-    """
+def owner_of(message: Message, tenant: str) -> OwnerKey | None:
+    """Return the owner whose endpoints may receive the message, or None if it must not be sent."""
     __traceback_hide__ = True
     declared = _declared.get((message.topic, message.schema_version))
     if declared is None:
         return None
-    if isinstance(declared, Owner):
-        return "" if tenant else None
+    if isinstance(declared.owner, Owner):
+        return OwnerKey("", "") if tenant else None
     try:
-        value = member_at(message.payload, declared)
+        value = member_at(message.payload, declared.owner)
     except (ValueError, RecursionError):
         return None
     # An empty owner would match the endpoints of the tenant itself.
-    return str(value) if type(value) in (str, int) and value != "" else None
+    is_id = type(value) in (str, int) and value != ""
+    return OwnerKey(declared.owner_model, str(value)) if is_id else None

@@ -79,8 +79,8 @@ def create_endpoint(
 ) -> Endpoint:
     """Create an active endpoint in the active tenant, and return it.
 
-    :param owner: Whose events the endpoint receives: the value that events have in their owner field, a model
-        instance whose primary key is that value, or ``TENANT``. It cannot be changed later.
+    :param owner: Whose events the endpoint receives: an instance of the ``owner_model`` of event types, the value
+        of the owner field for event types without ``owner_model``, or ``TENANT``. It cannot be changed later.
     :param url: Where the requests are sent.
     :param topics: Topics or topic patterns, such as ``["invoice.*"]``. Each must match a webhook event type.
     :param secret: A secret to keep using, in the form ``whsec_…``. By default a new one is generated.
@@ -107,8 +107,8 @@ def endpoints_of(owner: Model | str | int | UUID | Owner) -> QuerySet[Endpoint]:
 
     Look up the endpoint that a customer asks for in this queryset, so that it cannot be somebody else's.
     """
-    endpoints = Endpoint.objects.using(outbox_alias())
-    return endpoints.filter(owner=owner_key(owner), tenant=current_tenant() or "").order_by("pk")
+    endpoints = Endpoint.objects.using(outbox_alias()).filter(tenant=current_tenant() or "")
+    return endpoints.filter(**owner_key(owner)._asdict()).order_by("pk")
 
 
 def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:

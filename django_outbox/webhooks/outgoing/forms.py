@@ -6,12 +6,13 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from django import forms
+from django.apps import apps
 from django.core.exceptions import ValidationError
 from django.utils.html import escape
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.tenants import current_tenant
-from django_outbox.webhooks.outgoing.declarations import TENANT, webhook_topics
+from django_outbox.webhooks.outgoing.declarations import TENANT, owner_models, webhook_topics
 from django_outbox.webhooks.outgoing.models import Endpoint
 from django_outbox.webhooks.outgoing.validation import cleaned
 
@@ -51,7 +52,7 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
     class Meta:
         model = Endpoint
         fields = (
-            *("owner", "description", "url", "topics", "personal_fields"),
+            *("owner_model", "owner", "description", "url", "topics", "personal_fields"),
             *("ordered", "max_concurrency", "rate_limit"),
         )
         help_texts = {
@@ -69,12 +70,16 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
             text = _("One topic or pattern on each line, or # for all. Topics: %(topics)s.")
             known = ", ".join(webhook_topics()) or _("none")
             self.fields["topics"].help_text = escape(text % {"topics": known})
+        if "owner_model" in self.fields:
+            self.fields["owner_model"] = _owner_model_field()
 
     def clean_owner(self) -> str:
         """Require an owner, unless the endpoint can belong to the active tenant."""
         owner: str = self.cleaned_data["owner"]
         if not owner and current_tenant() is None:
             raise ValidationError(forms.Field.default_error_messages["required"], "required")
+        if owner and (label := self.cleaned_data.get("owner_model")):
+            return str(apps.get_model(label)._meta.pk.to_python(owner))
         return owner
 
     def clean(self) -> None:
@@ -89,7 +94,22 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
         values = dict(self.cleaned_data)
         if self.instance.pk is not None:
             return {name: values[name] for name in self.changed_data if name in values}
-        return values | {"owner": TENANT} if values.get("owner") == "" else values
+        label = values.pop("owner_model", "")
+        if label and "owner" in values:
+            values["owner"] = apps.get_model(label)(pk=values["owner"])
+        elif values.get("owner") == "":
+            values["owner"] = TENANT
+        return values
+
+
+def _owner_model_field() -> forms.ChoiceField:
+    labels = [each for each in owner_models() if each]
+    return forms.ChoiceField(
+        label=_("Owner model"),
+        choices=[("", "---------"), *((each, apps.get_model(each)._meta.label) for each in labels)],
+        required=False,
+        help_text=_("The model whose primary key the owner is. It cannot be changed later."),
+    )
 
 
 class RotationForm(forms.Form):

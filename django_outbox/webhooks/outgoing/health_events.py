@@ -14,6 +14,7 @@ from django_outbox.logs import class_name
 from django_outbox.producer import enqueue
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.conf import webhook_settings
+from django_outbox.webhooks.outgoing.declarations import OwnerKey
 from django_outbox.webhooks.outgoing.policy import Change, Health
 
 logger = logging.getLogger("django_outbox.webhooks")
@@ -29,6 +30,7 @@ class EndpointHealth:
         "properties": {
             "endpoint_id": {"type": "integer"},
             "owner": {"type": "string"},
+            "owner_model": {"type": "string"},
             "failing_since": {"type": ["string", "null"], "format": "date-time"},
             "failures": {"type": "integer"},
             "last_error": {"type": "string"},
@@ -44,7 +46,9 @@ def register_event_types() -> None:
         event_type(topic)(EndpointHealth)
 
 
-def announce(endpoint_id: int, owner: str, tenant: str, change: Change, health: Health) -> None:
+def announce(
+    endpoint_id: int, owner: OwnerKey, tenant: str, change: Change, health: Health
+) -> None:
     """Log that an endpoint is failing, was disabled or has recovered, and enqueue an event about
     it.
 
@@ -76,7 +80,8 @@ def announce(endpoint_id: int, owner: str, tenant: str, change: Change, health: 
         return
     payload = {
         "endpoint_id": endpoint_id,
-        "owner": owner,
+        "owner": owner.owner,
+        "owner_model": owner.owner_model,
         "failing_since": health.failing_since and as_utc(health.failing_since),
         "failures": health.failures,
         "last_error": health.last_error,

@@ -20,7 +20,7 @@ from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.database import fan_out_failed
 from django_outbox.routing import matches
 from django_outbox.tenants import tenant_of
-from django_outbox.webhooks.outgoing.declarations import declared_events, owner_of
+from django_outbox.webhooks.outgoing.declarations import OwnerKey, declared_events, owner_of
 from django_outbox.webhooks.outgoing.health_events import TOPICS
 from django_outbox.webhooks.outgoing.models import DeclaredEvent, Endpoint
 from django_outbox.webhooks.outgoing.schedule import Schedule
@@ -153,20 +153,20 @@ def store_declarations(*, using: str, **kwargs: Any) -> None:
 
 
 def _endpoints_of(
-    audiences: set[tuple[str, str]],
-) -> dict[tuple[str, str], list[tuple[int, list[str], bool]]]:
+    audiences: set[tuple[OwnerKey, str]],
+) -> dict[tuple[OwnerKey, str], list[tuple[int, list[str], bool]]]:
     """Return the webhook endpoints of each (owner, tenant) pair.
 
     Each endpoint is a tuple of its id, its topic patterns and its ``ordered`` option.
     """
     found = defaultdict(list)
     for chunk in chunks(sorted(audiences)):
-        owners, tenants = map(set, zip(*chunk, strict=True))
+        owners, tenants = {key.owner for key, _ in chunk}, {tenant for _, tenant in chunk}
         rows = Endpoint.objects.using(fan_out_alias()).filter(owner__in=owners, tenant__in=tenants)
         wanted = set(chunk)
-        for owner, tenant, *endpoint in rows.values_list(
-            "owner", "tenant", "pk", "topics", "ordered"
+        for model, owner, tenant, pk, topics, ordered in rows.values_list(
+            "owner_model", "owner", "tenant", "pk", "topics", "ordered"
         ):
-            if (owner, tenant) in wanted:
-                found[owner, tenant].append((endpoint[0], endpoint[1], endpoint[2]))
+            if (audience := (OwnerKey(model, owner), tenant)) in wanted:
+                found[audience].append((pk, topics, ordered))
     return found

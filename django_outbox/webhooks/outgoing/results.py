@@ -16,6 +16,7 @@ from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.attempts import AttemptRecord, log_attempts
+from django_outbox.webhooks.outgoing.declarations import OwnerKey
 from django_outbox.webhooks.outgoing.health_events import announce
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.policy import Health, Result, health_after, next_delay
@@ -126,9 +127,18 @@ def _update_health(alias: str, sent: Sequence[Sent]) -> None:
     # A locked endpoint is being changed, perhaps in a long transaction. Its next request updates its health.
     active = endpoints.filter(pk__in=by_endpoint, state=EndpointState.ACTIVE)
     rows = active.select_for_update(skip_locked=True)
-    columns: tuple[Any, ...] = ("pk", "revision", "owner", "tenant", DatabaseNow(), *_HEALTH)
+    columns: tuple[Any, ...] = (
+        "pk",
+        "revision",
+        "owner_model",
+        "owner",
+        "tenant",
+        DatabaseNow(),
+        *_HEALTH,
+    )
     updates = defaultdict(list)
-    for pk, revision, owner, tenant, now, *stored in rows.order_by("pk").values_list(*columns):
+    for row in rows.order_by("pk").values_list(*columns):
+        pk, revision, model, owner, tenant, now, *stored = row
         # An answer from the URL before a change says nothing about the URL after it.
         results = [each.result for each in by_endpoint[pk] if each.target.revision == revision]
         before = Health(*stored)
@@ -141,7 +151,7 @@ def _update_health(alias: str, sent: Sequence[Sent]) -> None:
         if changed:
             updates[changed].append(pk)
         for change, then in changes:
-            announce(pk, owner, tenant, change, then)
+            announce(pk, OwnerKey(model, owner), tenant, change, then)
     # Endpoints that fail in the same way share a statement.
     for changed, ids in updates.items():
         values: dict[str, Any] = dict(changed)

@@ -14,7 +14,13 @@ from django.utils.translation import gettext as _
 from django_outbox.routing import matches, pattern_regex
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.conf import webhook_settings
-from django_outbox.webhooks.outgoing.declarations import TENANT, webhook_topics
+from django_outbox.webhooks.outgoing.declarations import (
+    TENANT,
+    OwnerKey,
+    model_label,
+    owner_models,
+    webhook_topics,
+)
 from django_outbox.webhooks.outgoing.payloads import ALL_FIELDS
 from django_outbox.webhooks.signing import key_of
 
@@ -29,10 +35,11 @@ def cleaned(values: Mapping[str, Any]) -> dict[str, Any]:
     :raises ValidationError: If any value is invalid. It names all invalid values.
     """
     __traceback_hide__ = True
-    clean, errors = {}, {}
+    clean, errors = dict[str, Any](), {}
     for name, value in values.items():
         try:
-            clean[name] = _CLEANERS[name](value)
+            result = _CLEANERS[name](value)
+            clean |= result._asdict() if isinstance(result, OwnerKey) else {name: result}
         except ValidationError as error:
             errors[name] = error.with_traceback(None)
     if errors:
@@ -40,9 +47,8 @@ def cleaned(values: Mapping[str, Any]) -> dict[str, Any]:
     return clean
 
 
-def owner_key(owner: Any) -> str:
-    """Convert an owner, which is a model instance, an id or ``TENANT``, to the text in
-    ``Endpoint.owner``.
+def owner_key(owner: Any) -> OwnerKey:
+    """Convert an owner, which is a model instance, an id or ``TENANT``, to the columns of ``Endpoint``.
 
     :raises ValidationError: If the owner is invalid.
     """
@@ -51,13 +57,30 @@ def owner_key(owner: Any) -> str:
             raise ValidationError(
                 _("The owner is the tenant, but no tenant is active."), "no_tenant"
             )
-        return ""
+        return OwnerKey("", "")
     value = owner.pk if isinstance(owner, Model) else owner
     is_id = isinstance(value, str | int | UUID) and not isinstance(value, bool)
     if not (is_id and str(value) and _is_short_text(str(value))):
         problem = _("The owner must be a saved model instance, or an id of 1 to 255 characters.")
         raise ValidationError(problem, "invalid")
-    return str(value)
+    label = model_label(owner._meta.model) if isinstance(owner, Model) else None
+    return OwnerKey(label or "", str(value))
+
+
+def _owner(value: Any) -> OwnerKey:
+    """Return the owner's columns, unless no event could ever reach an endpoint of this owner."""
+    key, known = owner_key(value), owner_models()
+    if value is TENANT or key.owner_model in known:
+        return key
+    if key.owner_model:
+        problem = _(
+            "No webhook event belongs to a %(model)s. Add owner_model to @webhook_event, or give the"
+            " owner as a plain id."
+        )
+    else:
+        problem = _("No webhook event belongs to a plain id. Give an instance of: %(models)s.")
+    params = {"model": key.owner_model, "models": ", ".join(known) or _("none")}
+    raise ValidationError(problem, "unknown_owner", params)
 
 
 def _is_short_text(value: Any) -> bool:
@@ -156,7 +179,7 @@ def _overlap(value: Any) -> timedelta:
 
 
 _CLEANERS: Final[Mapping[str, Callable[[Any], Any]]] = {
-    "owner": owner_key,
+    "owner": _owner,
     "url": _url,
     "topics": _topics,
     "secret": _secret,

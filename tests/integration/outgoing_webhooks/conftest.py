@@ -2,8 +2,10 @@ import socket
 from contextlib import closing
 
 import pytest
+from django.contrib.auth.models import User
 
-from django_outbox.webhooks import create_endpoint
+from django_outbox.event_types.registry import find_event_type
+from django_outbox.webhooks import create_endpoint, webhook_event
 from tests.support.webhook_receiver import Receiver
 from tests.support.webhooks import LOOPBACK, OUTBOX, event_types
 
@@ -28,6 +30,13 @@ def configure(settings, monkeypatch):
     settings.OUTBOX, settings.OUTBOX_WEBHOOKS = OUTBOX, LOOPBACK
     with event_types():
         yield change
+
+
+@pytest.fixture
+def model_owners(configure):
+    """Let users own ``order.placed`` and groups own ``order.paid``. ``person.added`` keeps its plain id."""
+    for topic, model in {"order.placed": User, "order.paid": "auth.Group"}.items():
+        webhook_event(owner="/account", owner_model=model)(find_event_type(topic, 1).definition)
 
 
 @pytest.fixture

@@ -54,6 +54,18 @@ def test_an_endpoint_is_added_changed_and_deleted(database, receiver):
     assert "private" not in str(list(LogEntry.objects.values()))
 
 
+def test_the_model_of_the_owner_is_chosen_once(database, receiver, model_owners):
+    client, form = staff(), {**FORM, "url": receiver.url(), "owner_model": "auth.user"}
+    for name, value in (("owner", "a"), ("owner", ""), ("owner_model", "auth.permission")):
+        answer = client.post(page("endpoint_add"), {**form, "owner": "7", name: value})
+        assert list(answer.context["adminform"].form.errors) == [name]
+    client.post(page("endpoint_add"), {**form, "owner": "07"})
+    made = webhooks.endpoints_of(User(pk=7)).get()
+    changed = client.post(page("endpoint_change", made.pk), {**form, "owner_model": "auth.group"})
+    assert (changed.status_code, Endpoint.objects.get().owner_model) == (302, "auth.user")
+    assert "auth.user" in client.get(page("endpoint_changelist")).text
+
+
 def test_the_form_names_every_invalid_field(database):
     wrong = {"owner": "", "url": "ftp://127.0.0.1/", "topics": "<b>", "max_concurrency": "0"}
     answer = staff().post(page("endpoint_add"), {**wrong, "personal_fields": "email"})

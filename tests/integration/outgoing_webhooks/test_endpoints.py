@@ -9,9 +9,11 @@ from io import StringIO
 from uuid import uuid4
 
 import pytest
+from django.contrib.auth.models import Group, Permission, User
 from django.core.exceptions import ValidationError
 from django.core.management import call_command
 from django.db import connection, transaction
+from django.utils.functional import SimpleLazyObject
 
 from django_outbox import webhooks
 from django_outbox.event_types.registry import InvalidEventType, find_event_type
@@ -48,6 +50,52 @@ def test_an_invalid_value_is_refused_by_name(name, value):
 def test_the_owner_cannot_be_changed(endpoint):
     with pytest.raises(TypeError, match="owner"):
         webhooks.update_endpoint(endpoint(), owner="b")
+
+
+def test_owners_of_different_models_never_share_events(endpoint, receiver, model_owners):
+    owners = {"/user": User(pk=7), "/group": Group(pk=7), "/plain": 7, "/text": "auth.user:7"}
+    made = {path: endpoint(path, owner=owner) for path, owner in owners.items()}
+    receiver.answers["/group"] = 410
+    for topic in ("order.placed", "order.paid", "person.added"):
+        place(7, n=topic, topic=topic)
+    send()
+    assert sorted((each.path, each.data["n"]) for each in receiver.requests) == [
+        ("/group", "order.paid"),
+        ("/plain", "person.added"),
+        ("/user", "order.placed"),
+    ]
+    for path, owner in owners.items():
+        assert list(webhooks.endpoints_of(owner)) == [made[path]]
+    assert list(webhooks.endpoints_of(SimpleLazyObject(lambda: User(pk=7)))) == [made["/user"]]
+    disabled = OutboxMessage.objects.get(topic="webhook-endpoint.disabled").payload
+    assert (disabled["owner_model"], disabled["owner"]) == ("auth.group", "7")
+
+
+def test_an_owner_that_no_event_can_have_is_refused(endpoint, model_owners):
+    definition = find_event_type("person.added", 1).definition
+    webhooks.webhook_event(owner="/account", owner_model=User)(definition)
+    for owner in (7, Permission(pk=7)):
+        with pytest.raises(ValidationError) as raised:
+            endpoint(owner=owner)
+        assert [each.code for each in raised.value.error_dict["owner"]] == ["unknown_owner"]
+
+
+@pytest.mark.parametrize(
+    ("owner", "model"),
+    [*(("/account", each) for each in ("auth.Nobody", "User", "", int)), (webhooks.TENANT, User)],
+)
+def test_the_owner_model_must_be_the_model_of_a_field(owner, model):
+    definition = find_event_type("order.paid", 1).definition
+    with pytest.raises(InvalidEventType, match="owner_model"):
+        webhooks.webhook_event(owner=owner, owner_model=model)(definition)
+
+
+def test_plain_ids_from_different_fields_get_a_warning():
+    definition = find_event_type("order.paid", 1).definition
+    webhooks.webhook_event(owner="/n")(definition)
+    assert ids(check_sending()) == ["W006"]
+    webhooks.webhook_event(owner="/n", owner_model=User)(definition)
+    assert check_sending() == []
 
 
 def test_an_endpoint_is_created_in_the_callers_transaction(endpoint):
