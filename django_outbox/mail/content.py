@@ -72,9 +72,9 @@ def to_content(message: EmailMessage) -> Content:
         raise ValueError("An e-mail address must not contain a line break.")
     encoding = message.encoding or settings.DEFAULT_CHARSET
     content = {
-        "subject": str(message.subject),
+        "subject": _text(message.subject),
         "body": force_str(message.body or "", encoding, errors="surrogateescape"),
-        "from_email": str(message.from_email),
+        "from_email": _text(message.from_email),
         **{name: [str(each) for each in getattr(message, name)] for name in _ADDRESS_LISTS},
         "recipients": recipients,
         "headers": {str(name): str(value) for name, value in message.extra_headers.items()},
@@ -122,6 +122,7 @@ class StoredEmail(EmailMultiAlternatives):
             alternatives=[(_unpacked(text), kind) for text, kind in content["alternatives"]],
             **{name: content[name] for name in _ADDRESS_LISTS},
         )
+        self.from_email = content["from_email"]  # The constructor replaces None.
         for attachment in content["attachments"]:
             if isinstance(attachment, dict):
                 self.attach(_parsed_part(_unpacked(attachment)))
@@ -178,6 +179,11 @@ def _parsed_part(raw: bytes) -> Any:
         part_class: Any = MIMEPart
         return email.message_from_bytes(raw, part_class, policy=email.policy.default)
     return email.message_from_bytes(raw, _LegacyPart)
+
+
+def _text(value: Any) -> str | None:
+    """Return the value as text, but keep None, which tells some mail services to use their template."""
+    return None if value is None else str(value)
 
 
 def _with_identity(headers: Mapping[str, Any]) -> dict[str, Any]:
