@@ -39,9 +39,14 @@ class SmtpServer:
         self.may_answer.set()
         self._controller = None
 
-    def start(self):
+    def start(self, **options):
         self._controller = Controller(
-            self, hostname="127.0.0.1", port=self.port, ready_timeout=30, data_size_limit=None
+            self,
+            hostname="127.0.0.1",
+            port=self.port,
+            ready_timeout=30,
+            data_size_limit=None,
+            **options,
         )
         self._controller.start()
 

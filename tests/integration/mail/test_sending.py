@@ -2,6 +2,7 @@
 
 import io
 import logging
+import ssl
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -10,6 +11,8 @@ from email.mime.image import MIMEImage
 
 import django
 import pytest
+import trustme
+from aiosmtpd.smtp import AuthResult
 from django.conf import settings as django_settings
 from django.contrib.auth.models import User
 from django.core import mail
@@ -180,6 +183,14 @@ def test_drain_captures_mail_with_the_attributes_that_other_backends_read(smtp):
     assert smtp.connections == 0
 
 
+def test_a_missing_subject_and_sender_stay_missing(smtp):
+    message = EmailMessage(None, to=[ADA])
+    message.from_email = None
+    message.send()
+    Outbox().drain()
+    assert (mail.outbox[0].subject, mail.outbox[0].from_email) == (None, None)
+
+
 def test_a_temporary_refusal_is_retried_with_the_same_identity(smtp):
     send()
     smtp.data_answer = "451 4.3.0 later"
@@ -224,6 +235,47 @@ def test_an_unavailable_server_counts_no_attempt(smtp, answer):
     if answer is None:
         smtp.start()
     assert relay().published == 1
+
+
+def test_starttls_and_login_work_and_their_failures_are_outages(
+    server, database, monkeypatch, tmp_path, caplog
+):
+    def authenticate(smtp, session, envelope, mechanism, given):
+        return AuthResult(success=tuple(given) == (b"shop", b"right"), handled=False)
+
+    def logged_in_with(password):
+        return override_settings(
+            **server.legacy_settings,
+            EMAIL_USE_TLS=True,
+            EMAIL_HOST_USER="shop",
+            EMAIL_HOST_PASSWORD=password,
+        )
+
+    def assert_outage(reason):
+        caplog.clear()
+        assert relay().published == 0
+        assert (rows.get().status, rows.get().attempts) == ("pending", 0)
+        logged = " ".join(text for name, _, text in caplog.record_tuples if "outbox" in name)
+        assert reason in logged
+        assert "hunter2" not in logged
+
+    authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    server.stop()
+    server.start(
+        tls_context=tls, require_starttls=True, auth_required=True, authenticator=authenticate
+    )
+    with logged_in_with("right"):
+        send()
+        assert_outage("SSLCertVerificationError")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+    for password, code in (("hunter2", "535"), ("", "530")):
+        with logged_in_with(password):
+            assert_outage(code)
+    with logged_in_with("right"):
+        assert relay().published == 1
+    assert [each.recipients for each in server.offered] == [[ADA]]
 
 
 class ServiceBackend(BaseEmailBackend):
@@ -317,6 +369,18 @@ def test_mail_has_its_own_size_limit(smtp, outbox_settings):
         assert large.send(fail_silently=True) == 0
         small.send()
     assert relay().published == 1
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_a_mail_above_max_allowed_packet_is_refused_before_it_is_sent_to_the_database(smtp):
+    def small_packets(execute, sql, *args):
+        return execute(sql.replace("@@max_allowed_packet", "1048576"), *args)
+
+    with connection.execute_wrapper(small_packets), transaction.atomic():
+        with pytest.raises(MessageTooLarge, match="max_allowed_packet"):
+            EmailMessage(to=[ADA], attachments=[("a.bin", b"\xff" * 700_000)]).send()
+        send()
+    assert rows.count() == 1
 
 
 @pytest.mark.deep
