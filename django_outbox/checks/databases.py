@@ -93,6 +93,8 @@ def check_server(
     if alias not in (databases or ()) or connections[alias].vendor == "sqlite":
         return
     connection = connections[alias]
+    if connection.vendor not in KNOWN_VENDORS:
+        return  # check_database() reports it.
     if connection.vendor == "mongodb":
         database: Any = database_for(alias)
         if not database.has_transactions:

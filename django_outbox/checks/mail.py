@@ -9,7 +9,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core import checks
 
-from django_outbox.encryption.conf import DEFAULT, encryption_settings
+from django_outbox.encryption.conf import DEFAULT, encryption_settings, settings_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mail.mailers import defined_mailers, outbox_mailers, real_backend
 
@@ -39,7 +39,8 @@ def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
 
     This check runs only with ``--deploy``.
     """
-    if outbox_mailers() and not _has_keyring():
+    # The checks of the encryption app report invalid settings.
+    if outbox_mailers() and not settings_problems() and not _has_keyring():
         yield checks.Warning(
             "E-mail is stored in the outbox in plaintext, including links that reset a password.",
             hint="Add 'django_outbox.encryption' to INSTALLED_APPS and configure a keyring.",

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 from django.db import connections
 
+from django_outbox.checks.databases import check_server
 from tests.support import services
 from tests.support.aliases import set_up
 from tests.support.isolation import isolation_option
@@ -60,6 +61,7 @@ def test_a_database_that_nobody_wrote_is_reported(add_database, write_to, ids):
     add_database("other", ENGINE="django.db.backends.dummy")
     write_to("other")
     assert "django_outbox.E011" in ids()
+    assert list(check_server(databases=["other"])) == []
 
 
 def test_notify_needs_postgresql(outbox_settings, ids):

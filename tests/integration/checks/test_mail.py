@@ -38,6 +38,12 @@ def test_plaintext_mail_is_reported(settings):
     assert ids() == ["django_outbox.W142"]
 
 
+def test_invalid_encryption_settings_are_left_to_their_own_check(settings):
+    settings.EMAIL_BACKEND = OUTBOX_BACKEND
+    settings.OUTBOX_ENCRYPTION = {"ON_ERROR": "x"}
+    assert ids() == []
+
+
 @pytest.mark.parametrize(
     "value", ["smtp", {"MAX_BYTE": 1}, {"MAX_BYTES": "1"}, {"BACKOFF_CAP": "x"}]
 )
