@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from io import BytesIO
+from io import SEEK_END, BytesIO
 from typing import IO, Any
 
 from django.core.exceptions import SuspiciousOperation
@@ -74,8 +74,7 @@ def identify(
     """Compute the digests of a Django or REST framework request without consuming its body.
 
     ``key`` is the idempotency key, and ``scope`` identifies the client. Raise
-    ``compat.BodyTooLarge`` if ``Content-Length``, or a body that has to be copied to a temporary
-    file, exceeds ``limit`` bytes.
+    ``compat.BodyTooLarge`` if ``Content-Length`` or the body exceeds ``limit`` bytes.
     """
     __traceback_hide__ = True  # The scope may contain credentials.
     plain = compat.django_request(request) or request
@@ -123,6 +122,10 @@ def _content(request: Any, plain: HttpRequest, limit: int | None) -> Iterator[by
         return
     start = stream.tell()
     try:
+        # A chunked request under ASGI has no Content-Length.
+        if limit is not None and stream.seek(0, SEEK_END) - start > limit:
+            raise compat.BodyTooLarge
+        stream.seek(start)
         if plain.content_type == "multipart/form-data" and not is_consumed:
             yield from _multipart(plain, stream)
         else:

@@ -176,6 +176,7 @@ class Endless(BytesIO):
 def test_a_request_that_is_too_large_is_refused_before_it_is_copied(database):
     assert post("a", forbidden, b"x" * 11, max_request_body=10).status_code == 413
     assert post("a", forbidden, stream=Endless(), max_request_body=10).status_code == 413
+    assert post("a", forbidden, stream=BytesIO(b"x" * 11), max_request_body=10).status_code == 413
     assert post("a", body=b"x" * 10, max_request_body=10).status_code == 201
     assert post("b", body=b"x" * 11, max_request_body=None).status_code == 201
     with pytest.raises(ImproperlyConfiguredOutbox, match="max_request_body"):
