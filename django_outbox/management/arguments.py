@@ -156,7 +156,7 @@ def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, mo
 
 
 def add_message_ids(group: ArgumentParser | _ArgumentGroup, text: str) -> None:
-    """Add ``--id``, which takes any number of message ids and may be repeated."""
+    """Add the option ``--id``, with ``text`` as its help. It takes one or more message ids and may be repeated."""
     group.add_argument(
         "--id",
         nargs="+",
@@ -332,7 +332,7 @@ class ActionCommand(OutboxCommand):
         return done
 
     def describe(self, selection: Selection, options: dict[str, Any]) -> str:
-        """Return what the audit log says about the selection."""
+        """Return the description of the selected messages for the audit log, with personal values masked."""
         return described(selection)
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
@@ -402,7 +402,8 @@ class ActionCommand(OutboxCommand):
 class ProgressLine:
     """Reports a command's progress.
 
-    On a terminal it keeps updating one line. Otherwise it writes a new line every ten seconds.
+    On a terminal it keeps updating one line. Otherwise it writes a new line at most every ten
+    seconds. With verbosity 0 it writes nothing.
     """
 
     def __init__(self, stream: OutputWrapper, verbosity: int) -> None:

@@ -12,13 +12,17 @@ from django_outbox.text import printable
 
 
 class Verbatim(str):
-    """Text that is not escaped, because this package produced its control characters."""
+    """A string that an ``OutboxCommand`` prints without escaping, because its control characters are intended."""
 
     __slots__ = ()
 
 
 def lines(texts: Iterable[str]) -> Verbatim:
-    """Join the texts, one per line, so that a single ``write()`` can print them."""
+    """Escape the control characters in each text, and join the texts with line breaks.
+
+    An ``OutboxCommand`` prints the result as several lines, whereas it escapes the line breaks in a
+    plain string.
+    """
     return Verbatim("\n".join(map(printable, texts)))
 
 

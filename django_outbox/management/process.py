@@ -29,7 +29,11 @@ class ProcessCommand(OutboxCommand):
 
 @contextmanager
 def console_log(stream: Any, verbosity: int) -> Iterator[None]:
-    """Write the package's log records to the stream, unless the project has a handler for them."""
+    """Write the package's log records to the stream while the ``with`` block runs.
+
+    ``verbosity`` is the command's option, and sets the log level. Nothing is changed if the
+    project's logging already has a handler for these records.
+    """
     logger = logging.getLogger("django_outbox")
     if logger.hasHandlers():
         yield
@@ -56,7 +60,8 @@ def positive(text: str) -> int:
 def task_consumer(queues: Sequence[str]) -> Consumer:
     """Return the consumer that runs Django tasks.
 
-    :raises CommandError: If no task backend uses the outbox, or if one of ``queues`` is unknown.
+    :raises CommandError: If no task backend uses the outbox, or if no backend has one of the task
+        ``queues``.
     """
     if not is_registered(TASK_CONSUMER):
         raise CommandError(

@@ -1,7 +1,8 @@
 """Let ``outbox_keys`` and ``outbox_reencrypt`` process stored responses, outcomes, dead letters and tracebacks.
 
 Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
-setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on. Dead letters and tracebacks are always encrypted.
+setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on. Dead letters and tracebacks have no such
+setting, and are encrypted if the project has a keyring.
 """
 
 from __future__ import annotations
@@ -85,7 +86,10 @@ class _AnswerSource(ABC):
         return Census(dict(kids), keyless=keyless)
 
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
-        """Decrypt a sample, and yield each value's key id and whether decryption succeeded."""
+        """Decrypt a sample, and yield each value's key id and whether decryption succeeded.
+
+        The sample is extended until every key id in ``kids`` has been tried, or no row is left.
+        """
         tried = Counter[str]()
         for position, (pk, kid) in enumerate(self._all_kids(using)):
             if position >= _CHUNK and all(tried[each] for each in kids):
@@ -102,13 +106,14 @@ class _AnswerSource(ABC):
                     yield kid, True
 
     def remaining(self, task: Task) -> int:
-        """Count the values that do not use the primary key yet."""
+        """Count the values that still have to be encrypted with the keyring's primary key."""
         return sum(kid != keyring().primary.kid for _, kid in self._all_kids(task.using))
 
     def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the next batch of rows, starting after the primary key ``after``.
+        """Re-encrypt the next batch of rows, starting after the row id ``after``.
 
-        Return the counts, and the position at which the following batch starts.
+        Return a ``Step`` with the counts and the ``after`` for the next call, which is None after
+        the last batch. With ``task.dry_run``, nothing is written.
         """
         limit = min(task.limit, _CHUNK)
         end, batch = self._kids(task.using, after, limit)
@@ -244,7 +249,7 @@ class TracebackSource(_AnswerSource):
     model, column, finished = StoredFailure, "traceback", Q(traceback__isnull=False)
 
     def is_on(self) -> bool:
-        """Return whether the project has a keyring."""
+        """Return whether tracebacks should be encrypted, which they are if the project has a keyring."""
         return has_keyring()
 
     def read(self, row: Any) -> Any:

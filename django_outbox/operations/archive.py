@@ -70,8 +70,8 @@ class Archive(Protocol):
 class JsonLinesArchive:
     """An archive that writes each batch to a JSON Lines file in a Django storage.
 
-    File names look like ``outbox/2026/12/01/…``. The date is the day on which the oldest message of
-    the batch was enqueued.
+    File names look like ``outbox/2026/12/01/…``. The date is the day, in UTC, on which the oldest
+    message of the batch was enqueued.
 
     :param storage: An alias in Django's ``STORAGES`` setting (the ``STORAGE`` option).
     :param prefix: The text that every file name starts with (the ``PREFIX`` option).
@@ -95,7 +95,7 @@ class JsonLinesArchive:
 
 
 class ArchiveInUse:
-    """The configured archive, together with the name that error messages use for it."""
+    """A wrapper that passes outbox rows to the configured archive, and reports its errors as ``ArchiveFailed``."""
 
     def __init__(self, name: str, keep: Archive) -> None:
         self._name = name

@@ -115,8 +115,10 @@ def described(selection: Selection) -> str:
 
 
 def entries() -> QuerySet[AuditEntry]:
-    """Return the audit log entries of the active tenant, or all entries if no tenant shares the
-    table.
+    """Return the audit log entries that may be shown.
+
+    If a tenant is active and shares the table with others, these are only its own entries.
+    Otherwise they are all entries.
     """
     rows = AuditEntry.objects.using(outbox_alias())
     tenant = sharing_tenant(AuditEntry)
@@ -150,7 +152,11 @@ def now() -> datetime:
 
 
 def require_autocommit(alias: str) -> None:
-    """Raise ``ImproperlyConfiguredOutbox`` if an entry that is written to this database would never be committed."""
+    """Raise ``ImproperlyConfiguredOutbox`` if the database has ``AUTOCOMMIT`` off and no ``atomic()``
+    block is open.
+
+    An audit log entry that is written in that state would never be committed.
+    """
     connection = connections[alias]
     if not connection.settings_dict["AUTOCOMMIT"] and not connection.in_atomic_block:
         raise ImproperlyConfiguredOutbox(AUTOCOMMIT_IS_OFF.format(alias=alias))
@@ -162,8 +168,9 @@ def audited(
 ) -> Iterator[AuditEntry]:
     """Record the action that runs in this block as one entry of the audit log.
 
-    Set ``count`` on the yielded entry, and optionally ``skipped``, ``details`` and ``outcome``. If the block
-    raises an exception, the entry records its class. If the process is killed, the entry stays unfinished.
+    Set ``count`` on the yielded entry, and optionally ``skipped``, ``details`` and ``outcome``. If
+    the block raises an exception, the entry is marked as failed with the exception's class, or as
+    cancelled after Ctrl-C. If the process is killed, the entry stays unfinished.
 
     If the entry cannot be written, an action in the admin does not run. Any other action runs and logs
     a warning, because commands are needed most when the database is in trouble.

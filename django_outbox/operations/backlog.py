@@ -44,8 +44,9 @@ _CAUSES: Final = 100
 
 
 def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
-    """Return the backlog statistics of each consumer and publisher that has deliveries in the
-    database.
+    """Return a ``FlowRow`` with the delivery counts of each consumer and publisher stored in the database.
+
+    Those that currently have no deliveries are included.
     """
     if database_for(alias).vendor == "mongodb":
         return []
@@ -146,7 +147,7 @@ class BrokerReadings:
     rows: list[FlowRow] = field(default_factory=list)
     dead_letters: dict[str, int | None] = field(default_factory=dict)
     problems: dict[str, str] = field(default_factory=dict)
-    """For each broker that was asked, an empty string if it answered, or else the reason."""
+    """Maps each broker that was asked to the problem, or to "" if it answered."""
 
 
 def read_brokers(reported: Mapping[str, set[str]] | None = None) -> BrokerReadings:

@@ -97,11 +97,13 @@ def start(entry: AuditEntry, plan: dict[str, Any]) -> tuple[AuditEntry, bool]:
 def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> bool:
     """Carry out the next part of a bulk action by calling ``work``, and reload the audit log entry.
 
+    Return True if this request got the lease on the action, whether or not it completed the action.
     Return False without calling ``work`` if the action has ended or another request is working on
-    it.
+    it. An action that nobody has continued for a day is cancelled, and False is returned.
 
-    ``work`` returns whether the action is complete. It can leave a remark for the audit log in the plan's
-    ``note``. If it raises an exception, the action stays unfinished and can be continued.
+    ``work`` gets a ``Step`` with a time limit of ``seconds``, and returns whether the action is
+    complete. It can leave a remark for the audit log in the plan's ``note``. If it raises an
+    exception, the action stays unfinished and can be continued.
     """
     moment = now()
     if _unfinished(entry).filter(updated_at__lt=moment - ABANDONED_AFTER).exists():

@@ -40,7 +40,11 @@ def cause_of(message: OutboxMessage, among: OutboxMessageQuerySet) -> OutboxMess
 
 
 def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
-    """Return up to ``MOST`` messages whose ``causation_id`` is this message's id."""
+    """Find the messages in ``among`` whose ``causation_id`` is this message's id, up to ``MOST``.
+
+    Only a limited number of rows is read, so some can be missed unless the result's ``is_complete``
+    is true.
+    """
     own = str(message.message_id)
     rows = OutboxMessage.objects.using(among.db).values_list("pk", "causation_id")
     # Most handlers run soon after the message was enqueued.

@@ -76,15 +76,16 @@ def discard(
 ) -> Changed:
     """Discard the dead and pending messages among ``messages``, which unblocks later messages.
 
-    The reason is appended to ``last_error`` on a new line, so it must not contain personal data.
-    The retention period of a discarded message starts now.
+    Messages that a relay is publishing are skipped. The reason is appended to ``last_error`` on a
+    new line, so it must not contain personal data. The retention period of a discarded message
+    starts now.
     """
     line = discard_line(reason)
     return _change(messages, lambda rows: _discard(rows, line), chunk, progress, record)
 
 
 def discard_line(reason: str) -> str:
-    """Return the line that records the reason for a discard in ``last_error``."""
+    """Return the line ``discarded: <reason>`` for ``last_error``, or an empty string if the reason is blank."""
     return f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
 
 
@@ -99,7 +100,9 @@ def replay(
 
     The messages keep their ids, so a consumer skips those that are still recorded in its inbox.
     They are sent in their original order, but after any messages that have been published since.
-    Their finished and dead deliveries to consumers and publishers are delivered again.
+    Consumers and publishers that have finished or dead deliveries of them get them again, but
+    webhook endpoints do not. Messages on a Debezium route are handed to Debezium again instead of
+    becoming pending.
     """
     delivers = has_deliveries(every_message().db)
     return _change(messages, lambda rows: _replay(rows, delivers), chunk, progress, record)
@@ -240,7 +243,7 @@ class Action:
     """The message statuses that an operator can select for this action. The first is the default.
     """
     is_for_tried: bool = False
-    """Whether the action skips pending messages that were never tried."""
+    """Whether the action skips the pending messages that no relay has claimed yet."""
     keeps_reason: bool = False
     reruns_tasks: bool = False
     """Whether the action runs a Celery task again. Task messages are not deduplicated by an inbox.
@@ -272,7 +275,11 @@ class Action:
         progress: Progress | None = None,
         record: Record | None = None,
     ) -> Changed:
-        """Run the action, with one transaction for each chunk of messages."""
+        """Requeue, discard or replay the messages, with one transaction per chunk, and return the counts.
+
+        ``reason`` is stored only by a discard. ``record`` is called with each chunk's counts inside
+        its transaction, and ``progress`` after it with the number of messages inspected so far.
+        """
         given = {"reason": reason} if self.keeps_reason else {}
         return self.run(messages, progress=progress, record=record, **given)
 

@@ -116,7 +116,10 @@ class DeadDeliveries:
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
     ) -> Visit:
-        """Requeue or discard the matching dead deliveries, oldest first, with one commit for each chunk."""
+        """Requeue or discard the matching dead deliveries, oldest first, and return the counts.
+
+        Each chunk commits separately, and no further chunk starts after ``seconds``.
+        """
         matching = self.matching(queue, selection)
         ordered = matching.order_by("id").values_list("id", flat=True)
         visit, last, began = Visit(total=0), selection.after, monotonic()

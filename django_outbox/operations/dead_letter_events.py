@@ -29,7 +29,10 @@ class StoredEvent:
     """The body of the broker's message. It is the payload, or an envelope that contains the payload."""
 
     def with_payload(self, payload: Any) -> RawLetter | None:
-        """Return the broker's message with another payload, or None if the envelope's format is unknown."""
+        """Return a copy of the broker's raw message in which ``payload`` replaces the event's payload.
+
+        Return None if the old payload cannot be found in the message's body. Nothing is saved.
+        """
         __traceback_hide__ = True
         try:
             holder = [read_json(self.body.decode())]
@@ -41,7 +44,7 @@ class StoredEvent:
         return [(name, body if value == self.body else value) for name, value in self.raw]
 
     def save(self, payload: Any, using: str) -> None:
-        """Store another payload, unless the dead letter was requeued or discarded meanwhile.
+        """Replace the payload in the dead letter's row, unless it was requeued or discarded meanwhile.
 
         Check first that ``with_payload()`` can rewrite this dead letter.
         """
@@ -80,7 +83,10 @@ def stored_events(rows: Iterable[StoredDeadLetter], unread: list[int]) -> Iterat
 
 
 def _replace(holder: Any, old: Any, new: Any) -> bool:
-    """Replace each value in a JSON object or array that equals ``old``, at any depth."""
+    """Replace each value that equals ``old`` with ``new``, at any depth of a JSON object or array.
+
+    Return whether any was found.
+    """
     __traceback_hide__ = True
     is_found = False
     for key, value in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):

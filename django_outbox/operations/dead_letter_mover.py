@@ -56,7 +56,9 @@ _REASON_LENGTH: Final = 1_000
 
 
 def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: False) -> Visit:
-    """Move the dead letters of one queue. Each leaves the broker only after its row has been committed.
+    """Move dead letters from one queue of a broker to the database, until ``is_stopped()`` is true.
+
+    Each leaves the broker only after its row has been committed.
 
     :returns: The counts. ``moved`` can be less than ``total``, because one call moves a limited number.
     :raises OutboxError: If the broker or the queue cannot be read.
@@ -69,13 +71,19 @@ def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: 
 
 
 def problem_of(visit: Visit) -> str:
-    """Return why dead letters stayed on the broker, or an empty string."""
+    """Return why ``move_queue()`` left dead letters on the broker, given its result.
+
+    Return an empty string if it was not interrupted and could store every dead letter that it read.
+    """
     refusals = (f"{messages_in_words(n)} stayed there: {why}" for why, n in visit.refused.items())
     return "; ".join(filter(None, (visit.interruption, *refusals)))
 
 
 class DeadLetterMover:
-    """Watches the dead-letter queues and moves what arrives. Several processes may run one at the same time."""
+    """Watches the brokers' dead-letter queues, and moves their messages to the table of dead letters.
+
+    Several processes may run one at the same time.
+    """
 
     def __init__(self) -> None:
         self._queues = dead_letter_queues()
@@ -97,11 +105,17 @@ class DeadLetterMover:
                 stop.wait(0.2 if moved else INTERVAL)
 
     def run_due(self, stop: Stop) -> int:
-        """Move the dead letters that are on the brokers now, and return their number."""
+        """Move a limited number of dead letters from each queue to the database, and return the total.
+
+        Failures are logged and not raised. A queue whose move has recently failed is skipped.
+        """
         return self._move(stop, skip=set())
 
     def _empty(self, alias: str, monitor: QueueMonitor) -> set[str]:
-        """Return the keys of the queues that need no visit, asking over a connection that stays open."""
+        """Return the ``alias:name`` of each dead-letter queue for which the broker reports no messages.
+
+        If the broker cannot be asked, all of its dead-letter queues are returned.
+        """
         try:
             depths = monitor.read()
         except Exception:  # The consumers of this process report an outage.
@@ -139,13 +153,17 @@ class DeadLetterMover:
 
 
 def movers() -> list[DeadLetterMover]:
-    """Return the mover for a consumer process, or an empty list if the settings need none."""
+    """Return a list with one ``DeadLetterMover`` if ``DEAD_LETTERS_IN`` is ``"table"``, or else an empty list."""
     return [DeadLetterMover()] if keeps_in_table() else []
 
 
 @contextmanager
 def moving_in_background(stop: Stop) -> Iterator[None]:
-    """Run the mover in a thread until the block ends. The thread avoids Django's pool, so the process may fork."""
+    """Move dead letters from the brokers to the database in a thread, while the ``with`` block runs.
+
+    No thread starts unless ``DEAD_LETTERS_IN`` is ``"table"``. ``stop`` is set when the block ends.
+    The thread does not use Django's connection pool, so the process may fork.
+    """
 
     def run(mover: DeadLetterMover) -> None:
         for alias in connections if configured() else [outbox_alias()]:
@@ -170,7 +188,10 @@ def _release_connections() -> None:
 
 
 def _in_words(error: Exception) -> str:
-    """Describe an error. The text of other libraries' errors is left out, because it may quote a message."""
+    """Return the text of one of this package's errors, or only the class name of any other error.
+
+    The text of other errors may quote a message.
+    """
     return str(error) if isinstance(error, OutboxError | EncryptionError) else class_name(error)
 
 
@@ -199,7 +220,10 @@ def _prepare(alias: str) -> None:
 
 
 def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
-    """Commit the dead letters. Return an empty string for each stored one, and a reason for each other one."""
+    """Store the dead letters in the database and commit them.
+
+    Return one string for each, in order: empty if it was stored, or else the reason why it was not.
+    """
     __traceback_hide__ = True
     refusals = [f"larger than {LARGEST:,} bytes" if each.size > LARGEST else "" for each in taken]
     hook = configured()

@@ -46,7 +46,8 @@ class AllDeadLetters:
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the names of all dead-letter queues, or of those that ``names`` refers to.
 
-        The queues that are stored in the database come first.
+        A name can be that of a dead-letter queue, or of the queue or consumer whose failures it
+        holds. Without ``names``, the queues that are stored in the database come first.
         """
         if not names:
             return (*self._in_tables, *(self._brokers.queues() if self._brokers else ()))
@@ -66,7 +67,7 @@ class AllDeadLetters:
         return numbers
 
     def first_with_letters(self) -> str:
-        """Return the first queue in the database that has dead letters, or an empty string."""
+        """Return the name of the first queue that has dead letters in the database, or an empty string."""
         numbers = self.count(list(self._in_tables))
         return next((queue for queue, number in numbers.items() if number), "")
 

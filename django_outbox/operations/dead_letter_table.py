@@ -125,9 +125,9 @@ class DeadLetterTable:
     ) -> Visit:
         """Requeue or discard the queue's dead letters that match the selection, oldest first.
 
-        The rows are processed in chunks, starting after the id ``selection.after``. Rows that
-        arrive in the meantime are left alone. Otherwise, requeued messages that fail again could
-        keep the action running forever.
+        The rows are processed in chunks, starting after the id ``selection.after``, and no further
+        chunk starts after ``seconds``. Rows that arrive in the meantime are left alone, or requeued
+        messages that fail again could keep the action running forever. Return the counts.
         """
         rows = StoredDeadLetter.objects.using(self.alias)
         newest = rows.order_by("-id").values_list("id", flat=True).first() or 0

@@ -91,15 +91,20 @@ class SearchableStore(Protocol):
     """The interface for listing, requeueing and discarding dead letters, in a table or on a broker."""
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return the names of all dead-letter queues in this store, or of those that ``names``
-        refers to.
+        """Return the names of all dead-letter queues in this store, or only of those that ``names`` selects.
+
+        A name can be that of a dead-letter queue, or of the queue or consumer whose failures it
+        holds.
         """
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
         """Return the number of dead letters in each queue, or None if it is unknown."""
 
     def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
-        """Return the dead letters in the queue that match the selection."""
+        """Return the first dead letters in the queue that match the selection, together with counts.
+
+        Their bodies are empty unless ``with_bodies`` is set.
+        """
 
     def change(
         self,
@@ -111,7 +116,7 @@ class SearchableStore(Protocol):
         progress: Callable[[int], object] = ...,
         seconds: float | None = None,
     ) -> Visit:
-        """Requeue or discard every dead letter in the queue that matches the selection.
+        """Requeue or discard the dead letters in the queue that match the selection, and return the counts.
 
         The reason is logged, so it must not contain personal data. If the store can stop after ``seconds``,
         it does, and the result's ``seen`` is then less than its ``total``.
@@ -175,7 +180,11 @@ class BrokerQueues:
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
     ) -> Visit:
-        """Requeue or discard the matching dead letters. Only those selected by id are logged one by one."""
+        """Requeue or discard the matching dead letters, as ``decision`` says, and return the counts.
+
+        The totals are logged. If the selection names message ids, each dead letter is logged too.
+        ``seconds`` is ignored.
+        """
         seen = 0
 
         def decide(letter: DeadLetter) -> Decision:
@@ -209,7 +218,10 @@ class BrokerQueues:
 
 
 def log_change(queue: str, visit: Visit, reason: str) -> None:
-    """Log an action on dead letters, with one record however many there were."""
+    """Log how many of the queue's dead letters were requeued or discarded, as ``visit`` counts them.
+
+    Each total is one log record. Discards are logged only if there is a ``reason``.
+    """
     if visit.requeued:
         logger.info(
             "Requeued from %r: %s.",
@@ -244,7 +256,11 @@ def log_discarded(queue: str, visit: Visit, reason: str) -> None:
 
 
 def shortfall(queue: str, visit: Visit) -> str:
-    """Return an error message if the action was interrupted or a requeue failed, otherwise ""."""
+    """Return an error message if work on a dead-letter queue was incomplete, or else an empty string.
+
+    It was incomplete if ``visit`` records an interruption, or dead letters that could not be
+    requeued.
+    """
     if visit.interruption:
         return (
             f"Processing the queue {queue!r} was interrupted: {visit.interruption}. No"
@@ -279,7 +295,10 @@ def _masked(message: Message) -> str:
 
 
 def content(letter: DeadLetter, show: Callable[[Message], str] = _masked) -> str:
-    """Return the dead letter's event formatted by ``show``, or the reason it cannot be shown."""
+    """Return the dead letter's event formatted by ``show``, or the reason it cannot be shown.
+
+    By default, the text is the payload as JSON with its personal fields masked.
+    """
     __traceback_hide__ = True
     try:
         message = read(letter)

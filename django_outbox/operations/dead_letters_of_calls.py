@@ -56,7 +56,10 @@ def requeue_for(
 
 
 def resolution(took_effect: bool, requeued: int) -> str:
-    """Return the audit log's text for the recorded outcome of external requests."""
+    """Return the audit log's text for external requests whose outcome an operator has recorded.
+
+    It says whether they took effect, and how many dead letters were requeued, if any were.
+    """
     effect = "Took effect." if took_effect else "Had no effect."
     return f"{effect} Dead letters requeued: {requeued:,}." if requeued else effect
 

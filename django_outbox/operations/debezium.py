@@ -39,7 +39,7 @@ _UNROUTED = "outbox:"
 
 
 def connector_target() -> ConnectorTarget:
-    """Return the broker destination of the routes that Debezium publishes.
+    """Return the broker settings that the Debezium connector needs to publish the routes that use it.
 
     :raises ImproperlyConfiguredOutbox: If no route uses Debezium, or if Debezium does not support
         the routes' publisher.
@@ -49,7 +49,8 @@ def connector_target() -> ConnectorTarget:
 
 
 def broker_findings() -> Sequence[Requirement]:
-    """Check whether the broker meets the connector's requirements, and return the results.
+    """Check whether the broker meets the connector's requirements, and return a ``Requirement`` for
+    each check. An unreachable broker is returned as a failed check.
 
     :raises ImproperlyConfiguredOutbox: If Debezium cannot publish the configured routes.
     """
@@ -85,7 +86,11 @@ def _broker_and_routes() -> tuple[Broker, Routes]:
 
 
 def connect_json(log: Log, to: ConnectorTarget) -> str:
-    """Return the connector's configuration as JSON for Kafka Connect's ``POST /connectors``."""
+    """Return the Debezium connector's configuration as JSON for Kafka Connect's ``POST /connectors``.
+
+    ``log`` describes the database log that the connector reads, and ``to`` the broker it publishes
+    to.
+    """
     history: dict[str, str] = {}
     if "publication.name" not in log.connector:
         history = {
@@ -106,7 +111,10 @@ def connect_json(log: Log, to: ConnectorTarget) -> str:
 
 
 def server_properties(log: Log, to: ConnectorTarget) -> str:
-    """Return the contents of the ``application.properties`` file for Debezium Server."""
+    """Return the contents of the ``application.properties`` file for Debezium Server.
+
+    ``log`` describes the database log that Debezium reads, and ``to`` the broker it publishes to.
+    """
     source = {
         **log.connector,
         "database.password": "${DATABASE_PASSWORD}",

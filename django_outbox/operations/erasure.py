@@ -136,7 +136,9 @@ class Messages:
     def erase(self, person: Person, report: Erasure) -> None:
         """Remove from the person's messages what would stay readable without their key.
 
-        That is the blind index tag, and each personal field that is not encrypted with that key.
+        That is the blind index tag, each personal field that is not encrypted with that key, and
+        the stored tracebacks. The number of messages is added to ``report``. With
+        ``report.dry_run``, nothing is changed.
         """
         count = 0
         for message in _messages_of(person):
@@ -147,7 +149,7 @@ class Messages:
             report.erased[_LABEL] = count
 
     def export(self, person: Person) -> dict[str, list[Any]]:
-        """Return the person's messages with their fields decrypted."""
+        """Return the person's messages with their fields decrypted, as a list under the model's label."""
         __traceback_hide__ = True
         return {_LABEL: list(map(_exported, _messages_of(person)))}
 
@@ -263,7 +265,7 @@ def _is_unreadable(value: Any) -> bool:
 
 
 class LeftoverSource:
-    """A ``Source`` with which ``outbox_reencrypt`` finishes erasures in the outbox.
+    """Lets ``outbox_reencrypt`` erase the personal data of erased persons that is left in the outbox.
 
     An erasure misses messages that were being written while it ran.
     """
@@ -277,11 +279,13 @@ class LeftoverSource:
         return [home] if is_configured(home) and has_table(self.model, home) else []
 
     def census(self, using: str) -> Census:
-        """Return empty counts, because another ``Source`` counts the keys that payloads use."""
+        """Return an empty ``Census``, because the keys that these rows use are counted elsewhere."""
         return Census()
 
     def remaining(self, task: Task) -> int:
-        """Count the messages of erased persons that still have a tag or a readable field."""
+        """Count the messages about erased persons that still have a blind index tag or a readable
+        personal field.
+        """
         left, after = 0, None
         dry_run = Task(using=task.using, dry_run=True)
         while True:
@@ -291,7 +295,11 @@ class LeftoverSource:
                 return left
 
     def step(self, task: Task, after: Any) -> Step:
-        """Erase what is still readable of erased persons in the next batch of messages."""
+        """Erase the remaining data of erased persons in the batch of messages after the row id ``after``.
+
+        Return a ``Step`` with the count and the ``after`` for the next call, which is None at the
+        end.
+        """
         rows = OutboxMessage.objects.using(task.using).filter(pk__gt=after or 0).order_by("pk")
         batch = list(rows.filter(topic__in={topic for topic, _ in topic_subjects})[: task.limit])
         changed = sum(_scrub(each, task.using, dry_run=task.dry_run) for each in _leftovers(batch))
@@ -332,7 +340,11 @@ class DeadLetters:
     """
 
     def erase(self, person: Person, report: Erasure) -> None:
-        """Replace the personal fields that are not encrypted with the person's key."""
+        """Erase the personal fields in the person's dead letters that their own key does not protect.
+
+        Stored tracebacks are deleted too. ``report`` gets the numbers of dead letters that were
+        erased and that could not be read or rewritten. With ``report.dry_run``, nothing is changed.
+        """
         __traceback_hide__ = True
         count, missed = 0, list[int]()
         for event, message in _dead_letters_of(person, missed):
@@ -349,7 +361,7 @@ class DeadLetters:
             ) % {"count": f"{len(missed):,}"}
 
     def export(self, person: Person) -> dict[str, list[Any]]:
-        """Return the person's dead letters with their fields decrypted."""
+        """Return the person's dead letters with their fields decrypted, as a list under the model's label."""
         __traceback_hide__ = True
         records = [
             {
@@ -364,13 +376,17 @@ class DeadLetters:
 
 
 class LeftoverDeadLetters(LeftoverSource):
-    """Finishes erasures for the dead letters that reached the table after the erasure."""
+    """Lets ``outbox_reencrypt`` erase a person's data in dead letters that were stored after the erasure."""
 
     name = "django_outbox.storeddeadletter.erased"
     model = StoredDeadLetter
 
     def step(self, task: Task, after: Any) -> Step:
-        """Erase what is still readable of erased persons in the next batch of dead letters."""
+        """Erase the remaining data of erased persons in the batch of dead letters after the row id ``after``.
+
+        Return a ``Step`` with the count and the ``after`` for the next call, which is None at the
+        end.
+        """
         __traceback_hide__ = True
         limit = min(task.limit, _CHUNK)
         rows = StoredDeadLetter.objects.using(task.using).filter(pk__gt=after or 0)
@@ -384,7 +400,11 @@ class LeftoverDeadLetters(LeftoverSource):
 
 
 def _may_name_a_person() -> Q:
-    """Exclude only known topics without a subject, because the column can also hold a task's name."""
+    """Return the condition for the stored dead letters that may be about a person.
+
+    Only the known topics that have no subject are excluded, because the column ``topic`` can also
+    hold a task's name.
+    """
     others = {each.topic for each in all_event_types()} - {topic for topic, _ in topic_subjects}
     return Q(status=DeadLetterStatus.DEAD) & ~Q(topic__in=others)
 
@@ -453,7 +473,10 @@ class SubjectErasedEvent:
 
 
 def declare_erasure_event() -> str:
-    """Register the event type of ``OUTBOX["ERASURE_TOPIC"]`` if it has none, and return the topic."""
+    """Register an event type for ``OUTBOX["ERASURE_TOPIC"]``, unless that topic already has one.
+
+    Return the topic, or an empty string if the setting is not set.
+    """
     topic = outbox_settings().erasure_topic
     if topic and latest_version(topic) is None:
         event_type(topic)(SubjectErasedEvent)

@@ -45,7 +45,10 @@ class StatusExtension:
         return ()
 
     def gauges(self, stats: Stats) -> Iterable[Gauge]:
-        """Return additional metrics. The rows in ``flow`` and the diagnoses already have metrics."""
+        """Return the app's own Prometheus gauges, computed from ``stats``. The default is none.
+
+        The rows in ``stats.flow`` and the diagnoses get metrics automatically.
+        """
         return ()
 
     def pauses(self, database: str) -> Iterable[Diagnosis]:

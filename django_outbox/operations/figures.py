@@ -18,7 +18,7 @@ MISSED = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """A number of rows. If counting stopped at the limit, it is displayed as ``10,000+``."""
+    """A number of rows that may be inexact. If counting stopped at a limit, it is displayed like ``10,000+``."""
 
     number: int
     is_estimate: bool = False
@@ -26,7 +26,7 @@ class Count:
 
     @property
     def counted(self) -> int:
-        """Return the number of rows that were actually counted, which is a lower bound."""
+        """Return ``number`` if it is exact. For an estimate, return a lower bound of at most ``COUNTED``."""
         return min(self.number, COUNTED) if self.is_estimate else self.number
 
     def __str__(self) -> str:
@@ -57,7 +57,11 @@ _P = TypeVar("_P", bound=_Process)
 
 
 def missing_processes(processes: Sequence[_P], now: datetime) -> tuple[_P, ...]:
-    """Return the processes that disappeared within the last hour and have not been replaced."""
+    """Return the processes that disappeared within the last hour and have not been replaced.
+
+    A process has disappeared if its heartbeats ended without a clean shutdown. Each process that
+    started after that replaces one that has disappeared.
+    """
     started = sorted(each.started_at for each in processes)
     missing = []
     for each in sorted(processes, key=lambda each: each.seen_at):

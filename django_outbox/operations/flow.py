@@ -60,10 +60,10 @@ class ConsumerSeen:
         return sorted({each.queue or each.consumer for each in self.reports} - {""})
 
     def is_expected(self, now: datetime) -> bool:
-        """Return whether this process's queues should still be monitored.
+        """Return whether the queues that this process has read should still be monitored.
 
-        They are, unless the process was shut down more than an hour ago. This matters for queues
-        that the settings do not list.
+        The result is False only if the process was shut down cleanly at least an hour ago. This
+        matters for queues that the settings do not list.
         """
         return not self.has_stopped or self.seen_at > now - MISSED
 
@@ -180,7 +180,10 @@ class FlowRow:
 
     @property
     def failure_ratio(self) -> float | None:
-        """Return the share of last minute's attempts that failed, or None if it is unknown."""
+        """Return the share of the last minute's attempts that failed, from 0 to 1.
+
+        It is 0 if there were no attempts, and None if the rates are unknown.
+        """
         if self.handled_per_minute is None or self.failed_per_minute is None:
             return None
         attempts = self.handled_per_minute + self.failed_per_minute
@@ -285,7 +288,8 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
 def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:
     """Return the seconds for which the handlers have been running without finishing any message.
 
-    Return 0 if no message is waiting.
+    Return 0 if no handler is running, or if the backlog is empty and no message can have been
+    prefetched.
     """
     # Messages that a consumer has prefetched are not in the backlog. Only Celery tells whether it has any.
     may_have_prefetched = any(

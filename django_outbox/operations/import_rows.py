@@ -54,9 +54,12 @@ def import_rows(
 def check_rows(
     rows: QuerySet[Any], event_of: Callable[[Any], object], progress: Callable[[int], object]
 ) -> int:
-    """Convert each row to an event without enqueuing it, and return the number of rows.
+    """Convert each row with ``event_of`` as a dry run of ``import_rows()``, and return the number of rows.
 
-    :raises ImportStopped: If a row cannot be converted. Payloads are not validated against their schemas.
+    Nothing is enqueued or deleted, and payloads are not validated against their schemas.
+
+    :raises ImportStopped: If a row cannot be converted, or the rows are not in the outbox's
+        database.
     """
     number = 0
     for _event in _events(_in_order(rows, outbox_alias()).iterator(_BATCH), event_of):

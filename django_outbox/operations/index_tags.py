@@ -64,7 +64,10 @@ def tags_to_search(text: str, using: str) -> list[str]:
 
 
 def stored_tags(tags: Sequence[str]) -> list[str]:
-    """Return the result of ``tags_to_search()`` without suffixes, as ``index_tag`` stores tags."""
+    """Convert tags from ``tags_to_search()`` to the form that the column ``index_tag`` stores.
+
+    This removes the suffix that limits a tag to certain event types.
+    """
     return [tag.partition(_SCOPE)[0] for tag in tags]
 
 
@@ -85,7 +88,8 @@ def has_stale_tag(topic: str, version: int, payload: Any, tag: str) -> bool:
     """Return whether a message's blind index tag differs from the tag that it would get now.
 
     This happens if the event type's ``index_by`` or ``index_normalisers`` has changed. A search
-    then misses the message. Return False if the event type or an encryption key is missing.
+    then misses the message. Return False if the message has no tag, if its event type is missing or
+    has no ``index_by``, or if an encryption key is missing.
     """
     __traceback_hide__ = True
     event_type = find_event_type(topic, version)
@@ -150,8 +154,7 @@ def _is_stored_with_letters(
     The ``digits`` normaliser gives "ada1984@example.com" and "1984" the same tag, so a matching
     tag alone does not prove that a message is about the same person.
 
-
-    For example, the letters of "DE 123" are "DE".
+    Digits, punctuation and case are ignored in the comparison.
     """
     __traceback_hide__ = True
     by_key = {(each.topic, each.version): each for each in event_types}

@@ -13,7 +13,12 @@ from django_outbox.operations.status import collect_status
 
 
 def pause_warnings(stored: Pause) -> list[str]:
-    """Return a sentence for each group of running processes that will not obey this pause."""
+    """Return warnings about running processes that ignore pauses, to show after ``stored`` was made.
+
+    If relays apply this pause, the warning names those that are too old for it. Otherwise there is
+    one warning for each paused queue that is still being consumed. The list is empty if all is
+    well.
+    """
     if older := older_relays(stored):
         text = _(
             "These relays run an older version and ignore the pause: %s. Stop or upgrade them."

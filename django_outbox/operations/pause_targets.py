@@ -25,8 +25,8 @@ from django_outbox.tenants import current_tenant
 
 
 def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
-    """Check that the target can be paused, and return the topic patterns that relays must not
-    publish.
+    """Check that a topic, consumer or queue can be paused, and return the topic patterns that relays
+    must then stop publishing.
 
     The result is empty if workers apply the pause instead of relays, as they do for a queue.
 
@@ -136,7 +136,7 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
     """Return the consumer's topic patterns that are routed to the local publisher.
 
     For these topics the consumer runs inside the relay, so pausing the consumer means pausing the
-    topics. Raise ``PauseRefused`` if that would also stop another consumer or publisher.
+    topics. Raise ``PauseRefused`` if pausing them would also stop another consumer or publisher.
     """
     held = []
     for pattern in consumer.patterns:

@@ -109,7 +109,7 @@ def resume(
     :param queue: The name of the queue.
     :param by: Who is resuming, such as a user name.
     :param reason: Why. Do not include personal data.
-    :returns: False if there was no such pause.
+    :returns: True if a pause was ended, or False if there was no such pause.
     :raises TypeError: If not exactly one of ``topic``, ``consumer`` and ``queue`` is given.
     :raises PauseRefused: If an argument is invalid.
     """

@@ -97,7 +97,7 @@ class Pruned:
     message_keys: int = 0
     deliveries: int = 0
     others: Mapping[str, int] = field(default_factory=dict, hash=False)
-    """The numbers of rows of optional apps, such as webhooks, by name."""
+    """The numbers of rows of other tables by name, such as those of the audit log and of webhooks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class _DueRows:
 
     It is set if many old rows must be kept, so that each chunk does not scan past them again.
 
-    Each chunk then starts where the previous one ended, instead of skipping those rows again.
+    It is set if many old rows must be kept, so that each chunk does not scan past them again.
     """
 
 
@@ -279,7 +279,10 @@ def _months(alias: str) -> Partitions | None:
 
 
 def _drop_months(months: Partitions, is_archived: bool, *, dry_run: bool) -> list[str]:
-    """Create the upcoming monthly partitions, drop the expired ones and return their names."""
+    """Create the upcoming monthly partitions, drop the expired ones and return their names.
+
+    With ``dry_run``, only return the names of those that would be dropped.
+    """
     retention = outbox_settings().retention
     # With an archive, rows are archived and deleted individually, and only empty partitions are
     # dropped.
@@ -385,7 +388,10 @@ def _delete(
     counts: Counter[str],
     progress: Callable[[int], object] | None,
 ) -> bool:
-    """Delete the expired rows in chunks. Return False if the time limit was reached first."""
+    """Delete the expired rows in chunks, and add their number to ``counts``.
+
+    Return False if the ``monotonic()`` time ``ends`` was reached first, and True otherwise.
+    """
     every_row = rows.due
     while ends is None or monotonic() < ends:
         if rows.resumes_at:

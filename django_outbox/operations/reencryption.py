@@ -92,8 +92,8 @@ class PayloadSource:
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
         """Try to decrypt sample fields, and yield each key id with whether decryption succeeded.
 
-        The sample starts with the oldest unfinished messages, and continues until every key in
-        ``kids`` has been tried.
+        The sample starts with the oldest unfinished messages. It continues until every key in
+        ``kids`` has been tried, or no unfinished message is left.
         """
         __traceback_hide__ = True
         ring, tried = keyring(), Counter[str]()
@@ -133,8 +133,9 @@ class PayloadSource:
     def remaining(self, task: Task) -> int:
         """Count the messages that the re-encryption run still has to update.
 
-        These are unfinished messages that do not use the keyring's primary key. If
-        ``task.index`` is set, messages with an outdated blind index tag are counted too.
+        These are the messages that a relay or a consumer still has to read, and that have a
+        personal field in plaintext or under an old key. If ``task.index`` is set, messages with an
+        outdated blind index tag are counted too.
         """
         unfinished = _unfinished(task.using)
         rows = _rows(task.using, _candidates(task, unfinished), unfinished)
@@ -143,7 +144,8 @@ class PayloadSource:
     def step(self, task: Task, after: Any) -> Step:
         """Re-encrypt the next batch of messages, starting after the row id ``after``.
 
-        Return the counts, and the position at which the following batch starts.
+        Return a ``Step`` with the counts and the ``after`` for the next call, which is None after
+        the last batch. With ``task.dry_run``, the messages are only counted.
         """
         unfinished = _unfinished(task.using)
         batch, has_more = _batch(
@@ -225,7 +227,9 @@ def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
 def _new_tag(message: OutboxMessage, task: Task) -> str:
     """Return the message's blind index tag, computed with the index keyring's primary key.
 
-    ``message.payload`` must already be decrypted.
+    ``message.payload`` must already be decrypted. If the event type is missing or has no
+    ``index_by``, return "" for a message without a tag, and raise ``EncryptionError`` for one with
+    a tag.
     """
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and event_type.index_by:

@@ -47,12 +47,16 @@ _COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 
 
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
-    """Return a context manager for sending to the consumer's queue, or to ``queue`` if given.
+    """Return a context manager that yields a ``Destination`` for sending to the consumer ``name``.
 
-    Its connections are closed when the ``with`` block ends.
+    The messages go to the broker queue ``queue`` if it is given. Otherwise they become deliveries
+    if the consumer uses the database transport, or Celery task messages if ``name`` is a task, or
+    go to the consumer's queue. A connection to a queue is closed when the ``with`` block ends.
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
-    :raises ImproperlyConfiguredOutbox: If no broker is configured.
+    :raises UnknownConsumer: If the database is the only transport and nobody has declared the
+        consumer.
+    :raises ImproperlyConfiguredOutbox: If a broker is needed but none is configured.
     """
     if not queue and (patterns := _patterns_in_database(name)):
         return nullcontext(Destination(partial(_deliver, name), partial(_subscribes, patterns)))
@@ -66,7 +70,11 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
 
 
 def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:
-    """Return the kinds of rows that can be replayed to the consumer. Incoming webhooks never reach a broker."""
+    """Return the kinds of outbox rows that can be replayed to the consumer ``name``.
+
+    Events always can. Incoming webhooks never reach a broker, so they are included only if the
+    consumer uses the database transport and no broker ``queue`` is given.
+    """
     is_in_database = not queue and _patterns_in_database(name)
     return (*EVENT_KINDS, Kind.INCOMING_WEBHOOK) if is_in_database else EVENT_KINDS
 
@@ -113,7 +121,7 @@ class Sent:
     not_taken: int = 0
     """The number of messages skipped because the consumer does not handle their topic."""
     not_published: int = 0
-    """The number of messages skipped because they are pending, dead or discarded."""
+    """The number of messages skipped because they are not published, or their kind is not for consumers."""
 
 
 def replay_to_consumer(
@@ -127,10 +135,12 @@ def replay_to_consumer(
 ) -> Sent:
     """Send the published messages among ``messages`` to the consumer called ``name``.
 
-    If ``queue`` is not given, the queue is looked up in ``OUTBOX["TOPOLOGY"]``. It is the queue
-    with the consumer's name, or else the only queue that lists the consumer or whose bindings cover
-    its topics. If ``name`` is a Celery task, the publisher that lists it in ``TASKS`` sends the
-    messages. Other consumers of the same queue skip the messages that they have already processed.
+    Return the numbers of sent and skipped messages. If ``queue`` is not given, a consumer on the
+    database transport gets new deliveries, and the queue of any other consumer is looked up in
+    ``OUTBOX["TOPOLOGY"]``. It is the queue with the consumer's name, or else the only queue that
+    lists the consumer or whose bindings cover its topics. If ``name`` is a Celery task, the
+    publisher that lists it in ``TASKS`` sends the messages. Other consumers of the same queue skip
+    the messages that they have already processed.
 
     With ``force``, the messages are first removed from the consumer's inbox, so that its handler runs again.
 

@@ -18,9 +18,9 @@ class Requeued:
     in_flight: int = 0
     """The number of messages skipped because a relay is publishing them."""
     not_failed: int = 0
-    """The number of messages skipped because they have not failed.
+    """The number of messages skipped because there is no failure to retry now.
 
-    They are already published, are discarded, or are still waiting for their first attempt.
+    They are published, discarded or paused, or are still waiting for their first attempt.
     """
 
 
@@ -30,14 +30,15 @@ def requeue(
     """Make dead and retrying messages due immediately, as the ``outbox_requeue`` command does.
 
     Dead messages become pending again, and their attempt count is reset. Retrying and postponed
-    messages keep their attempt count. All other messages are skipped.
+    messages keep their attempt count. All other messages are skipped, and so are retrying messages
+    in the state ``paused``.
 
     :param messages: A queryset of ``OutboxMessage`` objects.
     :param chunk: The number of messages to change per transaction.
     :param progress: A function that is called after each chunk with the number of messages
         inspected so far.
     :returns: An object with three counts: ``requeued``, ``in_flight`` (skipped because a relay is
-        publishing them) and ``not_failed`` (skipped because they have not failed).
+        publishing them) and ``not_failed`` (skipped for any other reason).
     """
     done = changes.requeue(messages, chunk=chunk, progress=progress)
     return Requeued(done.changed, done.in_flight, done.others)

@@ -102,12 +102,16 @@ class Search:
     before: int | None = None
     """Search only rows whose id is lower than this."""
     on_progress: Callable[[int], object] | None = None
-    """Called after each query with the number of rows searched so far."""
+    """Called with the number of rows scanned so far, after each query that leaves more to scan."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
     ) -> Iterator[QueryResult]:
-        """Yield each query's result, until there are ``most`` matches or time runs out."""
+        """Run the search, and yield the ``QueryResult`` of each query.
+
+        The search ends when all rows have been scanned or ``most`` messages have been found. After
+        ``seconds``, it ends as soon as it has a position from which another search can continue.
+        """
         until = None if seconds is None else monotonic() + seconds
         wanted = self.wanted.filter(_between(self.after, self.before))
         looked_through = 0
@@ -132,7 +136,7 @@ class Search:
                 return
 
     def id_chunks(self, size: int) -> Iterator[list[int]]:
-        """Yield the ids of the matches in chunks, oldest first.
+        """Yield the primary keys of the matching messages, in ascending lists of at most ``size``.
 
         Messages that were enqueued after the search began are excluded. Each chunk is checked
         against the conditions again just before it is yielded.
@@ -212,10 +216,11 @@ def _read(
 def rows_of_time(
     alias: str, since: datetime | None, until: datetime | None
 ) -> tuple[int, int | None]:
-    """Return the approximate id range of the messages that were enqueued in this period.
+    """Return two row ids between which lie the messages enqueued from ``since`` to ``until``.
 
-    The range is used to narrow a search that timed out. It is approximate because the order of ids
-    can differ from the order of creation times by up to the duration of a bulk insert.
+    The first is 0 if ``since`` is None, and the second is None if ``until`` is None. The range is
+    used to narrow a search that timed out. It is approximate because the order of ids can differ
+    from the order of creation times by up to the duration of a bulk insert.
     """
     low = 0 if since is None else _row_at(alias, as_utc(since - _AROUND))
     if until is None:

@@ -26,7 +26,10 @@ from django_outbox.times import with_zone
 
 
 def every_message() -> OutboxMessageQuerySet:
-    """Return all messages from the primary database, so that replica lag cannot hide changes."""
+    """Return a queryset of all outbox messages, on the database that they are written to.
+
+    A replica is never used, because its lag could hide changes.
+    """
     return OutboxMessage.objects.using(outbox_alias())
 
 
@@ -96,9 +99,9 @@ class Selection:
 
     @property
     def index_order(self) -> tuple[str, ...]:
-        """Return the ordering of the index that this selection uses.
+        """Return the ``order_by()`` arguments that list the selected messages in the order of an index.
 
-        The newest messages come first, except in lists of pending messages.
+        Pending states are listed in ascending order. Otherwise the newest messages come first.
         """
         if self.state is None or self.index_tags:
             return ("-id",)
@@ -116,8 +119,9 @@ class Selection:
     ) -> Search:
         """Return a ``Search`` for the messages that match both the filters and ``conditions``.
 
-        Set ``is_tried`` if the conditions exclude pending messages that were never attempted. The
-        search can then use a smaller index.
+        ``among`` limits the search to a queryset. Set ``is_tried`` if the conditions exclude the
+        pending messages that no relay has claimed yet, so that a smaller index can be used.
+        ``on_progress`` is called with the number of rows scanned so far.
         """
         among = every_message() if among is None else among
         wanted = self.messages(among).filter(*conditions)
@@ -155,9 +159,10 @@ class Selection:
         return run(replace(self, after=after, before=before or 0))
 
     def selects(self, letter: DeadLetter) -> bool:
-        """Return whether a dead letter matches the topic, error, message id and time filters.
+        """Return whether a dead letter matches the topic, error, cause, message id and time filters.
 
-        The time filters apply to the time when the message was dead-lettered.
+        The time filters apply to the time when the message was dead-lettered. All other filters are
+        ignored.
         """
         given_up_at = letter.given_up_at
         return (

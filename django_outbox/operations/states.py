@@ -119,7 +119,10 @@ class Successors:
 
 
 def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Successors | None:
-    """Count the aggregate's later pending messages. Return None for an unordered message."""
+    """Count the pending ``messages`` that follow ``message`` in its aggregate.
+
+    Return None if the message has no aggregate.
+    """
     if not message.aggregate_id:
         return None
     # Pending messages are indexed by their due time, but not by their aggregate.
@@ -132,7 +135,11 @@ def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> S
 
 
 def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> OutboxMessage | None:
-    """Return the first message of the same aggregate that blocks this message, or None."""
+    """Return the message among ``messages`` that ``message`` has to wait for, or None.
+
+    That is a message of the same aggregate which is in flight or retrying, or which is dead if its
+    route makes dead messages block.
+    """
     if not message.aggregate_id or message.status != Status.PENDING:
         return None
     others = messages.filter(

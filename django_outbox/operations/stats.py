@@ -44,7 +44,9 @@ _Query: TypeAlias = QuerySet[Any, Any]
 def count_messages(
     messages: OutboxMessageQuerySet, *, has_pauses: bool = False
 ) -> tuple[datetime, datetime | None, dict[str, Count]]:
-    """Return the database's time, the oldest due time and the message counts by state.
+    """Return the database's current time, the oldest due time and the message counts by state.
+
+    The oldest due time is None if no message is due.
 
     Pass ``has_pauses=True`` if a topic is paused. The queries for other states then skip the paused
     messages, of which there may be many.
@@ -145,7 +147,10 @@ class FailureGroup:
 
 
 def failure_groups(messages: OutboxMessageQuerySet) -> tuple[FailureGroup, ...]:
-    """Return the largest groups of failed messages, at most ``GROUPS`` of them."""
+    """Group the dead and retrying messages by state, topic and error, and return the largest groups.
+
+    At most ``GROUPS`` are returned, with the largest first.
+    """
     groups = [*_groups(messages, MessageState.DEAD), *_groups(messages, MessageState.RETRYING)]
     groups.sort(key=lambda group: -group.count)
     return tuple(groups[:GROUPS])
@@ -326,7 +331,7 @@ class RelaySeen:
     open_since: Mapping[str, datetime] = field(default_factory=dict)
     """The time when each open circuit breaker opened, by the relay's clock."""
     probes: Mapping[str, str] = field(default_factory=dict)
-    """For each publisher whose broker the relay has checked, an empty string if it answered, or the reason."""
+    """Maps each publisher whose broker the relay has checked to the problem, or to "" if it answered."""
     features: tuple[str, ...] = ()
     """The features that the relay reports and that older releases lack, such as ``"deliveries"``.
     """
@@ -397,10 +402,10 @@ class Stats:
     published_per_minute: float | None
     """The number of messages published in the last minute.
 
-    It is None if messages are deleted as soon as they are published.
+    It is None if messages are deleted as soon as they are published, so that none can be counted.
     """
     latency: Latency | None
-    """The latency of recently published messages, or None if there are none."""
+    """The latency of recently published messages, or None if none of them has a measurable one."""
     failures: tuple[FailureGroup, ...]
     """The dead and retrying messages, grouped by topic and error, with the largest group first."""
     relays: tuple[RelaySeen, ...]
@@ -416,7 +421,7 @@ class Stats:
     dead_letters: Mapping[str, int | None] = field(default_factory=dict)
     """The number of dead letters in each of the brokers' queues, or None if the broker reports no count."""
     brokers: Mapping[str, str] = field(default_factory=dict)
-    """For each broker that this process asked, an empty string if it answered, or else the reason."""
+    """Maps each broker that this process asked to the problem, or to "" if it answered."""
     consumers: tuple[ConsumerSeen, ...] = ()
     """The consumer processes that were seen within the last day, with the most recently seen first."""
     flow: tuple[FlowRow, ...] = ()
@@ -425,7 +430,11 @@ class Stats:
     """Values that ``StatusExtension`` objects have added, each under a key of its own."""
 
     def pause_of(self, kind: str, name: str) -> PauseSeen | None:
-        """Return the pause that stops this queue or consumer, or None if it is not paused."""
+        """Return the pause that stops this queue or consumer, or None if it is not paused.
+
+        ``kind`` is ``"queue"`` or ``"consumer"``. A queue is also stopped by the pause of its
+        consumer.
+        """
         for each in self.pauses:
             if (each.kind, each.name) == (kind, name) or (kind == "queue" and name in each.queues):
                 return each
@@ -448,7 +457,10 @@ class Stats:
 
     @property
     def broker_problems(self) -> dict[str, str]:
-        """Return the state of each broker that was checked: an empty string if it is up, or else the reason."""
+        """Map the alias of each checked broker to its problem, or to an empty string if it is up.
+
+        A broker has a problem if any running relay or this process has reported one.
+        """
         found: dict[str, str] = {}
         relays = self.relays_alive
         for checks in (
@@ -519,7 +531,9 @@ class Stats:
 
 
 def collect_stats(*, database: str | None = None, with_calls: bool = True) -> Stats:
-    """Return the statistics of the outbox and its relays. ``collect_status()`` adds the consumers.
+    """Return the statistics of the outbox and its relays.
+
+    They leave out the consumers and the brokers' queues, which ``collect_status()`` adds.
 
     :param database: The database alias. The default is the database that the outbox writes to.
     :param with_calls: Whether to count unresolved external calls, which may require queries to
@@ -566,12 +580,11 @@ def _pauses(alias: str) -> tuple[PauseSeen, ...]:
 def _count_as_paused(
     messages: OutboxMessageQuerySet, topics: TopicSelection, counts: dict[str, Count]
 ) -> datetime | None:
-    """Move paused messages from the counts ``ready`` and ``retrying`` to the count ``paused``.
+    """Move paused messages from ``ready`` and ``retrying`` to ``paused`` in ``counts``.
 
-    This is needed for messages whose due time no relay has shifted yet. Only the first due messages
-    are inspected. Return the time at which the oldest message that is not paused became due.
-
-    Return when the oldest of the other messages became due.
+    This is needed for messages of the paused ``topics`` that no relay has marked as paused yet.
+    Only the first ``SAMPLE`` due messages are inspected. Return the time at which the oldest of
+    them that is not paused became due, or None if all are paused.
     """
     due = messages.due().order_by("available_at", "id")
     rows = rows_of(due[:SAMPLE])

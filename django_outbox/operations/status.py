@@ -22,7 +22,9 @@ from django_outbox.operations.stats import PauseSeen, Stats, collect_stats
 
 
 def collect_status(*, database: str | None = None) -> Stats:
-    """Return the statistics of ``collect_stats()``, and those of queues, consumers and extensions.
+    """Return the statistics of the outbox, its relays, the brokers' queues and the consumers.
+
+    Each ``StatusExtension`` that an app has registered adds its own values.
 
     Brokers that are down delay this function by at most two seconds.
 

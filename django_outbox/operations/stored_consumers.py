@@ -63,7 +63,10 @@ def stored_destinations(using: str | None = None) -> list[Stored]:
 
 
 def compared(destination: Destination) -> Stored:
-    """Compare a stored consumer or publisher with the code and the settings."""
+    """Return a ``Stored`` that says whether the project still uses this consumer or publisher.
+
+    It also lists the consumer's stored topic patterns that the code no longer declares.
+    """
     if destination.kind == DestinationKind.PUBLISHER:
         return Stored(destination, destination.name in outbox_settings().routes.publishers, ())
     declared = next((each for each in routed_consumers() if each.name == destination.name), None)
@@ -84,8 +87,9 @@ def older_relays(using: str | None = None) -> list[str]:
 
 
 def check_pattern_removal(stored: Stored, patterns: Sequence[str]) -> None:
-    """Raise ``RemovalRefused`` if one of the patterns is not stored, or if the code still declares
-    it.
+    """Raise ``RemovalRefused`` unless each of these topic patterns can be removed from the consumer.
+
+    A pattern can be removed if it is stored for the consumer and the code no longer declares it.
     """
     name, known = stored.destination.name, stored.destination.patterns
     for pattern in patterns:
@@ -101,7 +105,9 @@ def check_pattern_removal(stored: Stored, patterns: Sequence[str]) -> None:
 
 
 def remove_patterns(stored: Stored, patterns: Sequence[str]) -> None:
-    """Stop creating deliveries for these patterns. The deliveries that exist are not changed.
+    """Remove topic patterns from a stored consumer, so that it gets no new deliveries for them.
+
+    The deliveries that exist are not changed.
 
     :raises RemovalRefused: If a pattern is not stored, or the code still declares it.
     """

@@ -115,7 +115,7 @@ class Story:
 
 
 def as_received(row: OutboxMessage) -> Message:
-    """Return the outbox row as a ``Message`` with the id that consumers see, but without a body."""
+    """Return the outbox row as a ``Message`` with the id that consumers see, and with an empty body."""
     headers = row.headers if isinstance(row.headers, dict) else {}
     source = outbox_settings().source
     sent = Message(id=row.message_id, topic=row.topic, body="", headers=headers, source=source)
@@ -151,7 +151,11 @@ def story_of(row: OutboxMessage, alias: str) -> Story:
 
 
 def _deliveries(row: OutboxMessage, alias: str) -> list[Delivery]:
-    """Return the message's deliveries. If there are too many, those of endpoints that are done come last."""
+    """Return the message's deliveries, up to one more than ``MAX_DELIVERIES``.
+
+    Those to consumers and publishers come first, and the successful ones to webhook endpoints come
+    last.
+    """
     if not has_deliveries(alias):
         return []
     rank = Case(
@@ -296,7 +300,10 @@ def _with_run(found: Receiver, run: TaskRun) -> Receiver:
 
 
 def _in_inbox(message: Message, declared: Sequence[Consumer]) -> dict[str, datetime | None]:
-    """Return when each consumer has processed the message. An inbox in the cache stores no time."""
+    """Map the name of each consumer that has processed the message to the time when it did.
+
+    The time is None if the consumer's inbox is in the cache, which stores no time.
+    """
     default = alias_for(ProcessedMessage)
     consumers = {each.name: each for each in declared}
     # Celery tasks and the callers of process_once() are not in the registry.
@@ -332,7 +339,8 @@ def _names_in_inbox(alias: str) -> Iterator[str]:
     A search by message id needs them, because the inbox's only index for it starts with the name.
     Each name takes one index lookup.
 
-    Each name takes one step in that index, however many rows and tenants the consumer has.
+    A search by message id needs them, because the inbox's only index for it starts with the name.
+    Each name takes one index lookup, however many rows and tenants the consumer has.
     """
     if not has_table(ProcessedMessage, alias):
         return

@@ -42,7 +42,7 @@ class Gap(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DeadEnd:
-    """A finding that a topic does not reach a consumer, or that a consumed topic has no source."""
+    """A finding that a topic does not reach a consumer, or that no event type matches a consumer's topic."""
 
     gap: Gap
     text: str
@@ -50,10 +50,10 @@ class DeadEnd:
 
 
 def all_bindings(*, ask_brokers: bool = False) -> list[Bindings]:
-    """Return each broker's bindings as the settings declare them.
+    """Return a ``Bindings`` object for each broker, which says which topics reach which of its queues.
 
-    With ``ask_brokers``, return the bindings that exist on the brokers, including those of other
-    services.
+    They come from the settings. With ``ask_brokers``, they are read from RabbitMQ's management API
+    instead if its URL is configured, and then include the bindings of other services.
     """
     routes = outbox_settings().routes
     routed = {
@@ -82,7 +82,11 @@ def _alias_at(broker: Broker, aliases: Sequence[str]) -> str:
 
 
 def dead_ends(bindings: Sequence[Bindings]) -> Iterator[DeadEnd]:
-    """Compare the brokers' bindings with event types, routes and consumers."""
+    """Yield a ``DeadEnd`` for each mismatch between event types, routes, queues and consumers.
+
+    ``bindings`` is the result of ``all_bindings()``. If Celery tasks read a broker's queues, only
+    the checks that each topic has a route and a queue are made.
+    """
     settings, consumers = outbox_settings(), tuple(all_consumers())
     topics = sorted({event_type.topic for event_type in all_event_types()})
     unroutable = {topic: why for each in bindings for topic, why in each.unroutable.items()}

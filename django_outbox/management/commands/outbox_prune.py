@@ -70,7 +70,10 @@ class Command(BaseCommand):
             )
 
     def _prune(self, options: dict[str, Any]) -> Pruned:
-        """Prune, and record the run afterwards. Scheduled runs that find nothing would flood the audit log."""
+        """Prune, and record the run in the audit log if it deleted anything.
+
+        Scheduled runs that find nothing would otherwise flood the audit log.
+        """
         deleted, pruned = 0, None
 
         def count(number: int) -> None:

@@ -187,7 +187,10 @@ def _probes(options: Mapping[str, Any], settings: OutboxSettings) -> BrokerProbe
 def _watchers(
     options: Mapping[str, Any], settings: OutboxSettings, probes: BrokerProbes
 ) -> Iterator[list[Watcher]]:
-    """Yield the configured health reporters: the liveness file, the readiness file and systemd."""
+    """Yield the functions that the relay calls with its health, as the options and the environment ask.
+
+    They check the brokers, update the liveness and readiness files, and notify systemd.
+    """
     watchers: list[Watcher] = [] if options["once"] else [probes]
     with ExitStack() as files:
         if path := options["liveness_file"]:

@@ -62,6 +62,8 @@ class Command(BaseCommand):
     def compare(self, current: Snapshot, path: Path) -> None:
         """Compare this project's copies of another service's event types with that service's
         snapshot.
+
+        Raise ``CommandError`` if they are incompatible or have no topic in common.
         """
         published = _read(path)
         shared = sorted(current.keys() & published.keys())

@@ -15,7 +15,11 @@ from django_outbox.management.arguments import database_errors_in_words
 
 
 class Command(BaseCommand):
-    """Run another command for one tenant or for each. A failure does not stop the other tenants."""
+    """Runs another command for one tenant or for each.
+
+    If it fails with a ``CommandError`` or a database error, it still runs for the remaining
+    tenants, and the failures are reported at the end.
+    """
 
     help = (
         "Run another command with a tenant active, for tenants that have an outbox of their own. For"

@@ -48,8 +48,10 @@ def diagnose(
 ) -> list[Diagnosis]:
     """Return the problems that these statistics show, errors first. This function runs no query.
 
-    :param stats: The result of ``collect_status()``, or of ``collect_stats()`` to leave out the consumers.
-    :param max_age: The limit for all age conditions. The default is ``OUTBOX["ALERT_AGE"]``.
+    :param stats: The result of ``collect_status()``, or of ``collect_stats()`` to leave out the
+        consumers.
+    :param max_age: The waiting time above which a delay is an error. The default is
+        ``OUTBOX["ALERT_AGE"]``.
     :param max_dead: The number of dead messages to tolerate, or None to tolerate any number.
     """
     settings = outbox_settings()
@@ -61,7 +63,11 @@ def diagnose(
 
 
 def headline(diagnoses: list[Diagnosis]) -> tuple[Level | None, str]:
-    """Return the worst level, or None if nothing is wrong, and one sentence that sums up the diagnoses."""
+    """Return the level of the most urgent diagnosis, and a short text that sums up the list.
+
+    ``diagnoses`` must be sorted as ``diagnose()`` returns them. If it is empty, the level is None
+    and the text says that nothing is stuck.
+    """
     problems = [each for each in diagnoses if each.level is not Level.INFO]
     if not problems:
         if diagnoses:

@@ -72,7 +72,7 @@ class Limits:
     """
 
     age: timedelta
-    """How long a due message may wait before that is reported as an error."""
+    """How long a due message, a consumer's backlog or an unknown outcome may wait before that is an error."""
     lag: timedelta
     """How long a message may wait for its consumer before that is worth a warning."""
     dead: int | None

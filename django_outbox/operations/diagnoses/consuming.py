@@ -40,7 +40,7 @@ def _waiting(row: FlowRow) -> Count:
 
 
 def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue or consumer to which no process is connected."""
+    """Report each queue or consumer to which no process is connected, unless it is paused."""
     for row in _with_backlog(stats):
         if row.attached != 0 or row.kind == PUBLISHER:
             continue
@@ -88,7 +88,11 @@ def _fate(process: ConsumerSeen) -> str:
 
 
 def consumer_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the consumer processes that have disappeared, unless ``no_consumer`` already does."""
+    """Report the consumer processes that have died without a clean shutdown and have not been replaced.
+
+    A process is left out if its work is paused, or if nothing consumes its queue or consumer any
+    more, which ``no_consumer()`` reports.
+    """
     missing = {
         each.name: each for row in _with_backlog(stats) if row.attached != 0 for each in row.missing
     }
@@ -145,8 +149,10 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue or consumer whose messages wait too long, although a process is consuming
-    it.
+    """Report each queue, consumer or publisher that is slow or stuck although a process serves it.
+
+    A wait above ``limits.lag`` is a warning, and one above ``limits.age`` is an error. Paused work
+    is not reported.
     """
     none = timedelta(0)
     for row in _with_backlog(stats):
@@ -197,7 +203,10 @@ def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the messages that consumers no longer retry, on brokers and in the database."""
+    """Report each dead-letter queue, consumer or publisher with more than ``limits.dead`` dead letters.
+
+    Nothing is reported if that limit is None.
+    """
     causes = {row.dead_letter_queue: row.dead_cause for row in stats.flow}
     found = [
         (name, name, Count(number), causes.get(name, ""))

@@ -74,7 +74,7 @@ def relay_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def relay_too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the running relays that cannot create the deliveries which the settings ask for."""
+    """Report the running relays whose release is too old to create deliveries, if the settings need any."""
     older = [each.name for each in stats.relays_alive if "deliveries" not in each.features]
     if not (older and uses_deliveries(outbox_settings())):
         return
@@ -126,7 +126,10 @@ def broker_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def broker_unreachable(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each broker that does not answer an idle relay or this process."""
+    """Report each broker that failed a relay's periodic check or did not answer this process.
+
+    Brokers that ``broker_down()`` reports are left out.
+    """
     for alias, problem in stats.broker_problems.items():
         if not problem or alias in stats.broker_down:
             continue
@@ -149,7 +152,7 @@ def broker_unreachable(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def missing_key(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the messages that a consumer inside the relay could not decrypt."""
+    """Report, at most once, that outbox messages have failed because an encryption key is unavailable."""
     for group in stats.failures:
         if group.cause in KEY_CAUSES:
             button = Button(
@@ -162,7 +165,10 @@ def missing_key(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def dead(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the messages that the relays no longer retry."""
+    """Report the dead messages in the outbox, if there are more than ``limits.dead``.
+
+    Nothing is reported if that limit is None.
+    """
     count = stats.counts[MessageState.DEAD]
     if limits.dead is not None and count.number > limits.dead:
         summary = ngettext(
@@ -174,7 +180,11 @@ def dead(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the external requests whose outcome is unknown. This is an error once one is too old."""
+    """Report the external requests whose outcome is unknown.
+
+    This is an error if the oldest has been unknown for longer than ``limits.age``, or else a
+    warning.
+    """
     count, oldest = stats.calls.count, stats.calls.oldest
     if oldest is None:
         return
@@ -197,7 +207,7 @@ def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report that a message has been due for longer than the limit."""
+    """Report an error if the oldest due message has been due for longer than ``limits.age``."""
     if stats.oldest_due is None or stats.oldest_due <= limits.age:
         return
     times = {"time": in_words(stats.oldest_due), "limit": in_words(limits.age)}
