@@ -35,13 +35,14 @@ except ModuleNotFoundError as error:
 
 @shared_task(name="django_outbox.tasks.relay", ignore_result=True)
 def relay(max_seconds: float = 50.0) -> dict[str, Any]:
-    """Publish the messages that are due.
+    """Publish the messages that are due, including queued mail.
 
     If you can, run ``manage.py outbox_relay`` as a separate process instead, because it publishes
     messages sooner.
 
-    :param max_seconds: How long to keep claiming messages. After that, the task only waits for the
-        messages that it is already publishing.
+    :param max_seconds: The longest time to keep claiming messages. After that, the task only waits
+        for the messages that it is already publishing. It ends earlier if it has nothing left that
+        it can send.
     :returns: The relay's counts for this run, as a dictionary.
     """
     return asdict(RelayWithMail().drain(max_seconds))

@@ -86,7 +86,8 @@ def send_through_outbox(app: Celery) -> None:
 def send_heartbeats() -> None:
     """Make Celery workers that start in this process send heartbeats for the dashboard.
 
-    They also run the thread that moves dead letters from the broker to the database.
+    If the setting ``DEAD_LETTERS_IN`` is ``"table"``, these workers also move dead letters from the
+    broker to the database.
     """
     worker_init.connect(_add_heartbeat_steps)
 

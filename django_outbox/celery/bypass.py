@@ -58,18 +58,23 @@ _EXPLANATIONS: Final = {
 
 
 def is_excluded(task: str) -> bool:
-    """Return whether calls of this task never go through the outbox."""
+    """Return whether calls of the named task never go through the outbox.
+
+    This is true for this library's own tasks and those in ``OUTBOX["CELERY"]["EXCLUDE"]``.
+    """
     return any(matches(each, task) for each in (_OWN_TASKS, *outbox_settings().celery.exclude))
 
 
 def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | None:
-    """Return why a task call made now bypasses the outbox, or None if it is stored there.
+    """Return why a task call made now bypasses the outbox, or None if it is to be stored there.
 
-    A call with a ``Replace`` or ``Unique`` key is stored even outside a transaction, because these
-    keys only work in the outbox.
+    ``has_key`` says whether the call has a ``Replace`` or ``Unique`` key. Such a call is stored
+    even outside a transaction, because these keys only work in the outbox.
 
     :raises InvalidKey: The call has a key, but the task is excluded.
-    :raises NotInTransaction: No transaction is open and ``OUTSIDE_TRANSACTION`` is ``"error"``.
+    :raises NotInTransaction: The call would bypass the outbox because no transaction is open, and
+        ``OUTSIDE_TRANSACTION`` is ``"error"``. Calls from a Celery worker, beat or a migration
+        never raise this.
     """
     if state.is_resending():
         return Bypass.RETRY

@@ -83,11 +83,12 @@ class CallPublisher(TaskPublisher):
         return []
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Send the stored task calls, and declare their queues as Celery does.
+        """Send the stored task calls, declare their queues as Celery does, and return the receipts.
 
-        Queues are declared after sending, so that a slow declaration cannot delay the other calls.
-        A call whose queue had to be declared is reported as not sent, and the relay sends it in a
-        later batch.
+        On RabbitMQ, queues are declared after sending, so that a slow declaration cannot delay the
+        other calls. A call whose queue had to be declared is then reported as not sent, and the
+        relay sends it in a later batch. On other brokers, a queue is declared just before its call
+        is sent.
         """
         ends = monotonic() + self.longest_publish.total_seconds()
         receipts = super().publish(messages)
@@ -114,8 +115,8 @@ class CallPublisher(TaskPublisher):
     def call_of(self, message: Message) -> TaskCall | Receipt:
         """Return the task message to send for an outbox row, or a receipt that says why not.
 
-        A receipt is returned if the task has expired, cannot be decrypted, or needs a queue that
-        has not been declared yet.
+        A receipt is returned if the task has expired or cannot be decrypted. On RabbitMQ, one is
+        also returned if the call has its own queue definition, which has not been declared yet.
         """
         try:
             call = stored_call(message)
@@ -209,11 +210,11 @@ def _declare_entity(app: Any, entity: Entity) -> None:
 
 
 def _run_with_timeout(work: Callable[[], None], seconds: float) -> None:
-    """Run ``work`` in a background thread, and stop waiting for it after a timeout.
+    """Run ``work`` in a background thread, and wait until it ends or a timeout passes.
 
-    The timeout is ``seconds`` or ``_TIMEOUT``, whichever is less. kombu has no overall timeout, and
-    another relay may send the same messages once the lease has expired. This function never raises,
-    because the messages have already been sent.
+    The timeout is ``seconds`` or ``_TIMEOUT``, whichever is less, and the thread keeps running
+    after it. The wait is limited because kombu has no overall timeout, and the relay's lease could
+    expire. This function never raises, because the batch has already been sent.
     """
     thread = threading.Thread(target=work, daemon=True)
     with suppress(RuntimeError):  # The thread could not be started.

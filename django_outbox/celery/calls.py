@@ -52,7 +52,9 @@ def send_task_message(
 ) -> Any:
     """Store a task message in the outbox, or pass it to ``send`` if it bypasses the outbox.
 
-    This function replaces ``app.amqp.send_task_message``, and ``send`` is Celery's original.
+    This function replaces ``app.amqp.send_task_message``, and ``send`` is Celery's original. It
+    returns None for a stored message, and otherwise the result of ``send``. If no transaction is
+    open and the database is down, the message is sent directly.
     """
     keyed: KeyedCall | None = options.pop(KEY_OPTION, None)
     if reason := reason_to_bypass(app, name, has_key=keyed is not None):
@@ -98,9 +100,10 @@ def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str,
 
 
 def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
-    """Encode AMQP message properties as Celery's client does, ignoring any that AMQP does not have.
+    """Return a task message's headers and properties in AMQP's binary format, as Celery sends them.
 
-    Raise ``UnsendableMessage`` with the name of a property that cannot be encoded.
+    Properties that AMQP does not define are left out. If a value cannot be encoded, raise
+    ``UnsendableMessage``, which names the property but not the value.
     """
     given = {**properties, "application_headers": dict(headers)}
     flags, pieces = 0, []
@@ -163,7 +166,8 @@ class _CapturingProducer(Producer):
     def basic_publish(self, message: dict[str, Any], **options: Any) -> None:
         """Keep the message for the outbox instead of sending it.
 
-        Raise ``UnsendableMessage`` if RabbitMQ could never accept it.
+        If the broker is RabbitMQ, raise ``UnsendableMessage`` for headers or properties that AMQP
+        cannot encode.
         """
         broker: Any = self.connection
         if broker.transport.driver_type == "amqp":
@@ -238,7 +242,10 @@ def _write(
 
 @lru_cache(maxsize=1024)
 def topic_of_task(task: str) -> str:
-    """Return the topic for a task's messages: the task's name, adjusted to be a valid topic."""
+    """Return the outbox topic for calls of the named task.
+
+    The topic is the prefix ``CELERY_TASKS`` followed by the task's name, adjusted to be valid.
+    """
     return fitting_topic(CELERY_TASKS, task)
 
 

@@ -24,7 +24,10 @@ _SET_UP: Final = re.compile(r"^[^#\n]*\b(?:OutboxCelery|send_through_outbox)\(",
 
 
 def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that relays load the Celery app, and that calling a task does not need the broker."""
+    """Warn if the outbox's Celery app is not loaded, or if shared tasks would use another app.
+
+    Also warn about the ``rpc://`` result backend, with which calling a task needs the broker.
+    """
     app = _outbox_app()
     if app is None:
         if getattr(django_settings, "OUTBOX", {}).get("CELERY"):
@@ -85,10 +88,13 @@ def _check_current_app(app: Any) -> Iterator[CheckMessage]:
 
 
 def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the classes of the project's tasks work with the outbox.
+    """Warn about Celery task classes that do not work with the outbox.
 
-    This loads the tasks and finalizes the app. It must remain a deployment check, because a worker runs the
-    other checks before it has imported its task modules.
+    These are classes that take a lock or override ``delay`` or ``apply_async``, and ``OutboxTask``
+    in an app that does not use the outbox.
+
+    This loads the tasks and finalizes the app. It must remain a deployment check, because a worker
+    runs the other checks before it has imported its task modules.
     """
     if "django_outbox.celery.app" not in sys.modules:
         return
@@ -136,7 +142,10 @@ def _takes_a_lock(task: Any) -> bool:
 
 
 def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the queue of each consumer task is configured with a dead-letter exchange."""
+    """Warn about each ``ConsumerTask`` whose queue is configured without a dead-letter exchange.
+
+    Queues in ``OUTBOX["TOPOLOGY"]`` are skipped, because another check covers them.
+    """
     if "celery" not in sys.modules or not (planned := valid_topology()):
         return
     from django_outbox.celery.worker import queues_of_tasks

@@ -129,8 +129,8 @@ def knows_task(consumer: Any, name: str) -> bool:
 class IgnoresStoredSuccess:
     """A ``Request`` mixin that makes Celery redeliver a task whose pool process died.
 
-    Celery 5.7 would acknowledge the message if the result backend has a success under the same task
-    id, but that result may belong to another task.
+    Without it, Celery 5.7 acknowledges the message if the result backend has a success under the
+    same task id, although that result may belong to another task.
     """
 
     def _success_was_stored(self) -> bool:

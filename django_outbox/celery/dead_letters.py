@@ -16,7 +16,8 @@ _STOP: Final = "django_outbox.relay.process.Stop"
 class MovesDeadLetters(bootsteps.StartStopStep):
     """A Celery bootstep that moves dead letters from the broker into the database.
 
-    The work is done by a thread of the worker's main process.
+    The work is done by a thread of the worker's main process, and only if the setting
+    ``DEAD_LETTERS_IN`` is ``"table"``.
     """
 
     requires = ("celery.worker.components:Pool",)

@@ -189,7 +189,12 @@ def is_task_message(headers: Mapping[str, Any]) -> bool:
 
 
 def from_task_message(headers: Mapping[str, Any], body: bytes, task: str) -> Message:
-    """Convert a raw task message, such as a dead letter, to a ``Message``."""
+    """Convert a raw Celery task message, such as a dead letter, to a ``Message``.
+
+    ``task`` is the task's name, which is the topic if the message names none. Raise
+    ``MalformedMessage`` if the task does not have exactly one positional argument, or if the event
+    is invalid.
+    """
     try:
         (argument,), _, _ = json.loads(body)
     except (ValueError, TypeError):

@@ -45,8 +45,8 @@ class _WorkerActivity(Activity):
     def queue_of(self, routing_key: str | None) -> str:
         """Return the name of the queue that a task with this routing key came from.
 
-        Celery does not report the queue, so an unknown routing key is attributed to the worker's
-        first queue.
+        Celery does not report the queue. For an unknown routing key, return the worker's first
+        queue, or ``"celery"`` if no queue is known yet.
         """
         return self.queues.get(routing_key or "") or next(iter(self.queues.values()), "celery")
 

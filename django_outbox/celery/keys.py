@@ -42,11 +42,13 @@ class KeyedCall:
 def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResult[Any]]:
     """Send a Celery task through the outbox with a ``Replace`` or ``Unique`` key.
 
-    The message is stored in the current transaction, or in a new one if none is open.
+    The message is stored in the current transaction, or in a new one if none is open. If no
+    transaction is open and the database is down, the task is sent directly and the key is ignored.
 
     :param signature: The signature of one task, such as ``reindex.s(7).set(countdown=30)``.
     :param key: A ``Replace`` or a ``Unique``.
-    :returns: The ``AsyncResult`` of the task that will run, and the outcome.
+    :returns: A ``KeyedResult`` with the task's ``AsyncResult`` and a ``KeyOutcome``. If the call
+        was dropped as a duplicate, the ``AsyncResult`` is that of the existing task.
     :raises TypeError: The signature is a group, a chain or a chord, or is not a signature.
     :raises ImproperlyConfiguredOutbox: The task's app does not use the outbox.
     :raises InvalidKey: The key cannot be used, for example because the task is excluded.
@@ -76,8 +78,9 @@ def cancel_task(task_id: str) -> Cancellation:
     The cancellation commits or rolls back with the current transaction.
 
     :param task_id: The ``id`` of the task's ``AsyncResult``.
-    :returns: ``Cancellation.CANCELLED``, ``TOO_LATE`` or ``NOT_FOUND``, as ``cancel`` does.
-    :raises TypeError: The id is not a string.
+    :returns: ``Cancellation.CANCELLED``, ``TOO_LATE`` if a relay has already attempted to send the
+        message, or ``NOT_FOUND`` if the outbox has no message for this task.
+    :raises TypeError: The id is empty or is not a string.
     :raises django.db.NotSupportedError: The outbox is on MongoDB.
     """
     from django_outbox.models import OutboxMessage, Status

@@ -180,7 +180,12 @@ def speaks_amqp(app: Celery) -> bool:
 
 
 def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str) -> TaskRoute:
-    """Return the route for the task's messages. Raise ``QueueNotFound`` for an unknown queue."""
+    """Return the exchange and routing key with which an event is sent to the named task.
+
+    The publisher's ``EXCHANGE`` or ``QUEUE`` option decides, or else the routes of the Celery app.
+    The event's ``topic`` is the default routing key for ``EXCHANGE``. Celery raises
+    ``QueueNotFound`` if the app does not know the queue and may not create missing queues.
+    """
     if options.exchange:
         return TaskRoute(options.exchange, options.routing_key or topic)
     if app is None:
@@ -259,7 +264,8 @@ class KombuTaskSender:
     def publish(self, calls: Sequence[TaskCall]) -> list[Receipt]:
         """Send the task messages in order, and return a receipt for each.
 
-        If the broker goes down or time runs out, the remaining messages are reported as not sent.
+        Sending stops early if the broker goes down or time runs out. The remaining messages then
+        have the outcome ``BROKER_DOWN`` or ``NOT_SENT``, respectively.
         """
         receipts: list[Receipt] = []
         ends = monotonic() + self._timeout
@@ -279,7 +285,7 @@ class KombuTaskSender:
         return receipts + [Receipt(call.message.id, outcome, reason) for call in left]
 
     def probe(self) -> str:
-        """Connect to the broker. Return an empty string on success, or else the error."""
+        """Test the connection to the broker. Return an empty string on success, or else the reason."""
         with self._lock:
             self._drop()
             try:
@@ -380,7 +386,11 @@ class TaskPublisher(ABC):
 
     @property
     def longest_publish(self) -> timedelta:
-        """The longest that ``publish`` can take. Except on RabbitMQ, ``CONFIRM_TIMEOUT`` + 8 s."""
+        """The maximum duration of ``publish``.
+
+        On RabbitMQ, it is the connection timeout + ``CONFIRM_TIMEOUT`` + 1 s. On other brokers, it
+        is ``CONFIRM_TIMEOUT`` + 8 s.
+        """
         if self._kombu is not None:
             return timedelta(seconds=self._kombu.longest_publish)
         return timedelta(seconds=self._rabbitmq_options.longest_publish)
@@ -441,7 +451,10 @@ class TaskPublisher(ABC):
         return receipts
 
     def _send(self, group: tuple[str, bool], calls: Sequence[TaskCall]) -> list[Receipt]:
-        """Send task messages that all go to the same exchange."""
+        """Send task messages to RabbitMQ, and return their receipts.
+
+        ``group`` is the exchange and the mandatory flag that all of the messages have in common.
+        """
         outgoing: list[Outgoing] = []
         receipts: list[Receipt] = []
         for call in calls:
@@ -455,9 +468,9 @@ class TaskPublisher(ABC):
             return unexpected_error(self._alias, error, [call.message for call in calls])
 
     def _sender_for(self, exchange: str, is_mandatory: bool) -> ConfirmingPublisher:
-        """Return the sender for this exchange.
+        """Return the RabbitMQ publisher for this exchange and mandatory flag, creating it if needed.
 
-        Each exchange has its own sender, because RabbitMQ closes the channel if an exchange is
+        Each exchange has its own publisher, because RabbitMQ closes the channel if an exchange is
         missing.
         """
         with self._lock:
@@ -531,7 +544,7 @@ class CeleryPublisher(TaskPublisher):
         return problems
 
     def call_of(self, message: Message) -> TaskCall | Receipt:
-        """Return the task message for the event, or a receipt if it cannot be routed."""
+        """Return the task message for the event, or a ``REJECTED`` receipt if it cannot be routed."""
         task = task_for(self._options.tasks, message.topic)
         if task is None:
             reason = "no pattern in TASKS matches its topic"

@@ -105,7 +105,7 @@ class _Receiving(bootsteps.StartStopStep):
             time.sleep(0.05)
 
     def terminate(self, worker: Any) -> None:
-        """Kill the ``outbox_consume`` process. Its message is rolled back and redelivered."""
+        """Kill the ``outbox_consume`` process. RabbitMQ redelivers its unacknowledged messages."""
         if process := self._running:
             process.kill()
             process.wait()

@@ -106,11 +106,11 @@ def is_on_rabbitmq(app: Any) -> bool:
 
 
 def copied_headers(request: Any) -> dict[str, Any]:
-    """Return the headers to use when the task's message is republished.
+    """Return the headers to use when the running task's message is republished.
 
-    The header for the remaining delay is removed, and so are the headers that the broker added,
-    because RabbitMQ drops a message whose ``x-death`` header looks like a cycle. If the message was
-    ever redelivered, a header is added to remember that.
+    Two kinds of header are removed: the one that holds the rest of a long retry delay, and those
+    that the broker added, because RabbitMQ drops a message whose ``x-death`` header looks like a
+    cycle. If the message was ever redelivered, a header is added to remember that.
     """
     headers = {
         name: value
@@ -122,11 +122,11 @@ def copied_headers(request: Any) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the ``apply_async`` options for republishing the running task's message.
+    """Yield ``options`` for ``apply_async``, extended for republishing the running task's message.
 
-    On RabbitMQ, they make the call wait for the broker's confirmation. They also replace the
-    arguments with a placeholder in Celery's logs, to hide the payload. Messages sent inside the
-    block bypass the outbox.
+    The added options hide the payload from Celery's logs. If a broker delivered the task, messages
+    sent inside the ``with`` block bypass the outbox. On RabbitMQ, sending then also waits for the
+    broker's confirmation.
     """
     options = {"argsrepr": ARGS_REPR, "kwargsrepr": KWARGS_REPR, **options}
     if not is_delivery(task.request):
@@ -149,10 +149,11 @@ def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def dead_letter(task: Any, reason: str, cause: str = "") -> bool:
-    """Publish a copy of the task's message, with the reason, to the dead-letter queue.
+    """Publish a copy of the task's message, with the reason, to its dead-letter queue.
 
-    Return False if there is no known dead-letter queue, because the broker is not RabbitMQ or the
-    message's queue is not in ``OUTBOX["TOPOLOGY"]``. Transport errors are not caught.
+    Return True once RabbitMQ has confirmed the copy. Return False without publishing if the
+    dead-letter queue is unknown: the broker is not RabbitMQ, the message came through a named
+    exchange, or its queue is not in ``OUTBOX["TOPOLOGY"]``. Errors from publishing are not caught.
     """
     work_queue = _work_queue(task.request)
     if work_queue is None:
@@ -190,7 +191,8 @@ def _visibility_options(connection: Any, options: dict[str, Any]) -> dict[str, A
     """Return Celery options that shorten a long countdown, and put the rest of it in a header.
 
     Brokers such as Redis redeliver a message that a worker holds for longer than
-    ``visibility_timeout``, so the countdown is limited to half of that time.
+    ``visibility_timeout``, so the countdown is limited to half of that time. The result is empty if
+    the countdown needs no shortening.
     """
     longest = compat.visibility_timeout(connection) / 2
     countdown = options.get("countdown") or 0
@@ -253,9 +255,10 @@ class ConsumerMixin:
 
     ``run(self, message)`` is the handler. Its return value is ignored, and the task's result is
     ``"handled"``, ``"duplicate"``, ``"stale"`` or ``"erased"``.
-    ``self.retry``, ``autoretry_for`` and time limits
-    work as in any task, and they roll back the handler's transaction. Raise ``RejectMessage`` to
-    dead-letter the message, or ``PostponeMessage`` to have it redelivered later.
+
+    ``self.retry``, ``autoretry_for`` and time limits work as in any task. In the default ``mode``,
+    they roll back the handler's transaction. Raise ``RejectMessage`` to dead-letter the message, or
+    ``PostponeMessage`` to have it redelivered later.
 
     You can also pass the attributes to the decorator: ``@shared_task(base=ConsumerTask,
     topics=[…])``.
@@ -302,8 +305,10 @@ class ConsumerMixin:
     def __call__(self, argument: object = _MISSING, *args: Any, **kwargs: Any) -> str:
         """Run the handler for the event, unless the inbox shows that it was already processed.
 
-        :param argument: The CloudEvent from the task message. Tests can pass a ``Message`` instead.
-        :returns: ``"handled"``, ``"duplicate"``, ``"stale"`` or ``"erased"``.
+        :param argument: The CloudEvent from the task message. Tests can pass a ``Message`` instead,
+            which is tried only once, and any exception from the handler is then raised unchanged.
+        :returns: ``"handled"``, ``"duplicate"``, ``"stale"`` (skipped because of ``drop_stale``) or
+            ``"erased"`` (the handler tried to store data for an erased person).
         :raises celery.exceptions.Retry: If the message will be tried again later.
         :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
             eagerly, the handler's own exception is raised instead.
@@ -352,9 +357,11 @@ class ConsumerMixin:
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Reject task options that could lose messages, and make workers validate task messages.
+        """Check the task's options, and make the app's workers reject malformed task messages.
 
-        Celery calls this method when it binds the task to an app.
+        Celery calls this method when it binds the task to an app. It raises
+        ``ImproperlyConfiguredOutbox`` for an invalid ``retry_schedule``, or for an option that
+        could lose messages, such as ``acks_late=False``.
         """
         for option, (safe, danger) in _SAFE_OPTIONS.items():
             if getattr(cls, option) is not safe:
@@ -419,14 +426,16 @@ class ConsumerMixin:
         eta: datetime | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Retry the task as Celery does, but wait until the broker has confirmed the new message.
+        """Retry the task as Celery does. On RabbitMQ, wait until the new message is confirmed.
 
-        If the queue is in ``OUTBOX["TOPOLOGY"]``, the message waits in a wait queue instead of in
-        the worker's memory. If the new message cannot be sent, the original is requeued.
+        If the message was sent directly to a queue in ``OUTBOX["TOPOLOGY"]`` that has retry queues,
+        it spends the delay in one of those instead of in the worker's memory. If the new message
+        cannot be sent, the original is requeued.
 
         This method always raises, even with ``throw=False``, because returning would mark the
         message as processed. If ``exc`` is an error that does not count as an ordinary failure,
-        such as ``RejectMessage`` or a lost database connection, that error is raised instead.
+        such as ``RejectMessage`` or a lost database connection, that error is raised instead of
+        ``Retry``.
         """
         if _is_no_failed_attempt(kwargs.get("exc")):
             raise kwargs["exc"]
@@ -459,7 +468,12 @@ class ConsumerMixin:
     def _attempt(
         self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[Result, Exception | None, Message | None]:
-        """Try once to process the event. Return the outcome, the exception if any, and the message if valid."""
+        """Try once to process the event, and return ``(result, error, message)``.
+
+        ``error`` is the exception that was caught, or None. ``message`` is None if the task's
+        arguments are not a valid event. Celery's ``Retry``, ``Reject`` and ``Ignore`` are raised
+        instead of returned.
+        """
         message: Message | None = None
         try:
             message = self._message(argument, args, kwargs)
@@ -546,7 +560,11 @@ class ConsumerMixin:
             )
 
     def _process_recorded(self, message: Message) -> Result:
-        """Process a redelivered message, and record the attempt so that a crash can be detected."""
+        """Process a redelivered message, and record the attempt so that a crash can be detected.
+
+        If an earlier attempt started but did not finish, return the result for that attempt without
+        running the handler.
+        """
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.
         is_kept = not compat.is_pool_process()
@@ -610,7 +628,9 @@ class ConsumerMixin:
     def _send_again(self, delay: timedelta, *, is_counted: bool) -> NoReturn:
         """Republish the message with a delay, and end the task by raising ``Retry``.
 
-        If ``is_counted`` is false, this does not use up one of the task's retries.
+        If ``is_counted`` is false, this does not use up one of the task's retries, unless the task
+        was called directly or eagerly. If publishing fails, raise ``Reject``, which requeues the
+        original.
         """
         countdown = delay.total_seconds()
         if is_counted or not is_delivery(self.request):
@@ -658,7 +678,7 @@ class ConsumerMixin:
             return RejectMessage(result)
 
     def _requeue(self, reason: str) -> Reject:
-        """Return the exception that requeues the message, after a pause to avoid a busy loop."""
+        """Sleep briefly to avoid a busy loop, and return a ``Reject`` that requeues the message."""
         with contextlib.suppress(SoftTimeLimitExceeded):
             time.sleep(_REQUEUE_DELAY)
         return Reject(f"the message could not be sent again: {reason}", requeue=True)
@@ -691,7 +711,11 @@ def _count_repeats() -> None:
 
 @cache
 def _prefetch(fetched: int, timeout: float) -> Prefetch:
-    """Return this process's tracker of task run times, which detects too large a prefetch."""
+    """Return this process's tracker of task run times, which detects too large a prefetch limit.
+
+    ``fetched`` is that limit, and ``timeout`` is how many seconds RabbitMQ waits for an
+    acknowledgement.
+    """
     return Prefetch(fetched, 1, timeout)
 
 

@@ -55,7 +55,9 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
         """Queue the task so that it runs only if the current transaction commits.
 
         If the call goes through the outbox, it is stored now and its ``AsyncResult`` is returned.
-        Otherwise, it is sent after the commit, as in Celery, and None is returned.
+        Otherwise, None is returned, and the call is sent as in Celery: after the commit, or
+        immediately if no transaction is open. Outside a transaction,
+        ``OUTBOX["CELERY"]["OUTSIDE_TRANSACTION"]`` applies, as it does to ``delay``.
         """
         if _is_stored_now(self):
             return self.delay(*args, **kwargs)
@@ -74,10 +76,11 @@ def uses_outbox(app: Any) -> bool:
 
 
 def _is_stored_now(task: Any) -> bool:
-    """Return whether a task call made now would be stored in the outbox.
+    """Return whether ``delay_on_commit`` should store the call in the outbox now.
 
-    The result is False if the caller's transaction is in another database than the outbox, because
-    the relay could then send the task before the caller commits.
+    The result is False if the call would bypass the outbox. It is also False if the caller's
+    transaction is in another database than the outbox, because the relay could then send the task
+    before the caller commits.
     """
     if task.app.conf.task_always_eager or not uses_outbox(task.app):
         return False

@@ -152,9 +152,10 @@ _OF_A_TASK: Final = ("queue", "exchange", "routing_key")
 
 
 def queues_of_tasks() -> Iterator[tuple[str, str, Mapping[str, Any]]]:
-    """Yield the name, the queue and the queue's arguments of each registered consumer task.
+    """Yield ``(task name, queue name, queue arguments)`` for each task that uses ``ConsumerMixin``.
 
-    The values come from the app's configuration, so the actual queue on the broker may differ.
+    The values come from the current Celery app's configuration, so the actual queue on the broker
+    may differ. A task whose queue is unknown is skipped.
     """
     app: Any = current_app
     for name, task in sorted(app.tasks.items()):

@@ -85,9 +85,10 @@ class KafkaBroker(Broker):
         return self._options.topics_with(patterns)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """Return the queues, and the published topics for which ``TOPICS`` has no Kafka topic.
+        """Return the consumer groups, and the event topics for which ``TOPICS`` has no Kafka topic.
 
-        The cluster is not asked, because Kafka has no bindings.
+        ``published`` maps each event topic to the alias of its publisher, and only this publisher's
+        topics are checked. ``ask_broker`` is ignored, because Kafka has no bindings to ask for.
         """
         unroutable = {
             topic: (
@@ -106,7 +107,12 @@ class KafkaBroker(Broker):
         prefetch: int,
         on_turn: Callable[[], object],
     ) -> Worker:
-        """Return a worker that joins the consumer group of the given queue."""
+        """Return a worker that reads one queue, which on Kafka is a consumer group.
+
+        It runs the named ``consumers``, or all consumers of the queue if none is named. Raise
+        ``ImproperlyConfiguredOutbox`` if ``queues`` has several names or ``prefetch`` is out of
+        range.
+        """
         from django_outbox.kafka.source import KafkaSource
 
         if len(queues) > 1:
@@ -150,7 +156,8 @@ class KafkaBroker(Broker):
     def connector_target(self, routes: Routes) -> ConnectorTarget:
         """Return the Debezium settings for publishing to this publisher's Kafka topics.
 
-        :raises ImproperlyConfiguredOutbox: If ``TOPICS`` does not cover every route.
+        :raises ImproperlyConfiguredOutbox: If the ``TOPICS`` option has neither ``"#"`` nor the
+            exact pattern of each route.
         """
         options = self._options
         for route in routes.routes:
@@ -175,7 +182,10 @@ class KafkaBroker(Broker):
         return ConnectorTarget(PREFIX, options.topics, sink, headers, producer)
 
     def connector_findings(self, routes: Routes) -> list[Requirement]:
-        """Check that Debezium's Kafka topics exist and accept the largest possible message."""
+        """Check that the Kafka topics to which Debezium writes exist, and return a result for each.
+
+        The topics for events must also accept the largest message that can be enqueued.
+        """
         from django_outbox.kafka.topology import size_limits
 
         events, heartbeats = self._connector_topics(routes), heartbeat_topic(outbox_alias())

@@ -57,7 +57,7 @@ class Handshakes:
             self.failure = error.name()
 
     def cause_of(self, error: KafkaException, client: Any) -> str:
-        """Return the name of the error that made a client call fail.
+        """Return the name of the client's last TLS or SASL error, or else the name of ``error``.
 
         This polls the client and discards the result, so the client must have no records waiting.
         """
@@ -88,11 +88,11 @@ class Client:
         """The number of partitions of each topic, as of the last successful ``probe()``."""
 
     def send(self, sendings: Sequence[Sending], deadline: float) -> dict[UUID, str]:
-        """Send the records, and return the error name for each message id, or "" for success.
+        """Send the records, wait for Kafka's answers, and return a result for each message id.
 
-        ``deadline`` is a ``time.monotonic()`` value. If a delivery report has not arrived
-        ``_GRACE`` seconds after it, the message is reported as timed out, although it may still be
-        delivered.
+        A result is "" for success, or else the name of the Kafka error. ``deadline`` is a
+        ``time.monotonic()`` value. If an answer has not arrived ``_GRACE`` seconds after it, the
+        message is reported as timed out, although it may still be delivered.
         """
         reports: dict[UUID, str] = {}  # written in whichever thread polls
         for sending in sendings:
@@ -136,9 +136,10 @@ class Client:
         self._producer.poll(0)
 
     def _produce(self, sending: Sending, reports: dict[UUID, str], deadline: float) -> None:
-        """Queue a record for sending.
+        """Queue a record for sending, and arrange for its result to be stored in ``reports``.
 
-        If the producer refuses it, store the error in ``reports``.
+        The result is "" for success, or else the error's name. If the producer's queue is full,
+        wait for space until the monotonic time ``deadline``.
         """
 
         def report(error: KafkaError | None, record: Any) -> None:
@@ -178,7 +179,7 @@ class Client:
 
 
 def error_name(error: KafkaException) -> str:
-    """Return the name of the exception's Kafka error.
+    """Return the name of the exception's Kafka error, or its class name if it contains none.
 
     The error's text is avoided because it may quote the configuration.
     """

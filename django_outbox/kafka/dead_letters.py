@@ -95,7 +95,11 @@ class KafkaDeadLetters:
         )
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """Return the number of dead letters in each topic, or None for a missing topic."""
+        """Return the number of dead letters in each of these dead-letter topics.
+
+        The number is None for a missing topic, and an upper bound for a topic with very many
+        records.
+        """
         numbers: dict[str, int | None] = dict.fromkeys(queues)
         for queue in queues:
             with self._reading(queue, _COUNT_TIMEOUT) as client:
@@ -107,7 +111,8 @@ class KafkaDeadLetters:
     ) -> Visit:
         """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly.
 
-        At most ``most`` dead letters are read. Return the counts of what was done.
+        ``queue`` is the dead-letter topic. At most ``most`` dead letters are read, or all if it is
+        None. Return the counts of what was done.
         """
         visit = Visit(total=0)
         with self._reading(queue, _SILENCE, visit) as client:
@@ -130,7 +135,7 @@ class KafkaDeadLetters:
         return visit
 
     def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        """Move the topic's dead letters into the database, and return the counts.
+        """Move the dead letters of the Kafka topic ``queue`` into the database, and return the counts.
 
         ``keep`` stores a batch of dead letters. Each one that it has stored is then marked as
         removed in Kafka. The work ends early once ``is_stopped`` returns true.
@@ -162,9 +167,11 @@ class KafkaDeadLetters:
 
     @contextmanager
     def returning(self, queue: str) -> Iterator[SendBack]:
-        """Yield a function that requeues dead letters from the database to their Kafka queue.
+        """Yield a function that requeues dead letters that are stored in the database.
 
-        The function returns the list positions of the dead letters that Kafka has confirmed.
+        The function sends a list of them to the consumer group in which they failed, and returns
+        the list positions of those that Kafka confirmed. ``queue`` is the dead-letter topic that
+        they were taken from.
         """
 
         def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
@@ -242,13 +249,14 @@ class KafkaDeadLetters:
     def _reading(
         self, queue: str, timeout: float, visit: Visit | None = None
     ) -> Iterator[Consumer]:
-        """Yield a Kafka consumer for reading the dead-letter topic, and close it afterwards.
+        """Yield a Kafka consumer for reading the dead-letter topic ``queue``, and close it afterwards.
 
-        A Kafka error raises ``BrokerUnavailable``. If some dead letters have already been
-        processed, the error is stored in ``visit.interruption`` instead, so that their counts can
-        still be reported.
+        A Kafka error in the ``with`` block raises ``BrokerUnavailable``. If ``visit`` has already
+        counted some dead letters, the error is stored in ``visit.interruption`` instead, so that
+        the counts can still be reported.
 
-        The client requires a group name, so the topic's name is used. The consumer never joins the group.
+        The client requires a group name, so the topic's name is used. The consumer never joins the
+        group.
         """
         handshakes = Handshakes()
         config = {
@@ -272,9 +280,10 @@ class KafkaDeadLetters:
 
 
 def count_in_topic(client: Consumer, queue: str, timeout: float) -> int | None:
-    """Return the number of dead letters in the topic, or None if the topic does not exist.
+    """Return the number of dead letters in the Kafka topic ``queue``.
 
-    For a topic with very many records, the result is an upper bound.
+    Return None if the topic is missing or inaccessible. For a topic with very many records, the
+    result is an upper bound.
     """
     partitions = partitions_of(client, queue, timeout)
     if not partitions:
@@ -287,7 +296,10 @@ def count_in_topic(client: Consumer, queue: str, timeout: float) -> int | None:
 
 
 def partitions_of(client: Consumer, queue: str, timeout: float) -> tuple[int, ...]:
-    """Return the topic's partition numbers, or an empty tuple if the topic does not exist."""
+    """Return the partition numbers of the Kafka topic ``queue``.
+
+    The result is empty if the topic is missing or inaccessible.
+    """
     found = client.list_topics(queue, timeout=timeout).topics.get(queue)
     return () if found is None or found.error else tuple(found.partitions)
 
@@ -306,10 +318,11 @@ def _starts(
 
 
 def _commit_start(client: Consumer, queue: str, topic: _Topic) -> None:
-    """Remember where the remaining dead letters begin, so that later reads can start there.
+    """Commit the offsets at which the remaining dead letters begin, so that later reads start there.
 
-    The offset committed for a partition is that of its first remaining dead letter, or else its
-    end. It is earlier if later reads still need a marker there for a record in another partition.
+    A partition's offset is that of its first remaining dead letter, or else its end. The offset is
+    moved back if it would skip a marker record that later reads need in order to recognize a
+    removed dead letter in another partition.
     """
     starts, needed = dict(topic.ends), topic.letters
     while needed:
@@ -342,7 +355,11 @@ def _letters_in(client: Consumer, queue: str, topic: _Topic) -> Iterator[Deliver
 
 
 def _scan(client: Consumer, queue: str, starts: dict[int, int], timeout: float) -> _Topic:
-    """Read the topic to its end, and return its remaining dead letters and its end offsets."""
+    """Read a dead-letter topic from the offsets in ``starts`` to its end.
+
+    The result has the positions of the dead letters that have not been removed, and the end offset
+    of each partition.
+    """
     topic = _Topic(starts)
     ends = dict.fromkeys(starts, -1)
     for delivery in _records(client, queue, starts, ends, timeout, topic.ends):
@@ -365,9 +382,12 @@ def _records(
     timeout: float,
     found_ends: dict[int, int] | None = None,
 ) -> Iterator[Delivery]:
-    """Yield each partition's records up to its offset in ``ends``, or all if that is negative.
+    """Yield the records of the Kafka topic ``queue``, from ``starts`` up to but excluding ``ends``.
 
-    :raises KafkaException: If no record arrives for ``timeout`` seconds.
+    Both map partition numbers to offsets. A partition with a negative end is read completely. If
+    ``found_ends`` is given, the offset at which reading stopped is stored there for each partition.
+
+    :raises KafkaException: If Kafka reports an error, or nothing arrives for ``timeout`` seconds.
     """
     unread = dict(ends)
     found_ends = {} if found_ends is None else found_ends

@@ -72,7 +72,7 @@ class KafkaMonitor:
             raise BrokerUnavailable(f"Kafka at {self._options.address}: {reason}.") from None
 
     def _is_empty(self, group: str) -> bool:
-        """Return whether Kafka confirms that no consumer is connected in this consumer group."""
+        """Return whether Kafka confirms that the consumer group has no members or does not exist."""
         if self._admin is None:
             self._admin = AdminClient(self._options.admin_config())
         self._admin.poll(0)

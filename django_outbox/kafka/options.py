@@ -110,7 +110,10 @@ class KafkaOptions:
         return tuple(found)
 
     def consumer_config(self, group: str, timeout: float) -> dict[str, Any]:
-        """Return the client properties for a consumer whose handlers may run ``timeout`` seconds."""
+        """Return the client properties for a Kafka consumer in the consumer group ``group``.
+
+        ``timeout`` is how many seconds a handler may run before Kafka reassigns the partitions.
+        """
         session_ms = self.config.get("session.timeout.ms", _SESSION_MS)
         config = {
             **self._connecting,
@@ -294,7 +297,7 @@ class GroupQueue(ConsumedQueue):
 
     @property
     def is_ordered(self) -> bool:
-        """Whether messages stay in order, because a failing one blocks its partition.
+        """Whether a failed message blocks its partition until it is retried, which keeps the order.
 
         This is the case unless the queue has ``RETRY_DELAYS``.
         """
@@ -314,7 +317,7 @@ class GroupQueue(ConsumedQueue):
 def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
     """Return the consumer group with this name, as configured in the publisher's ``QUEUES``.
 
-    A name that is not configured gives a group that serves all consumers.
+    If the name is not configured, return a group that reads the topics of all declared consumers.
 
     :raises ImproperlyConfiguredOutbox: If the queue's options are invalid.
     """

@@ -60,7 +60,10 @@ class DownPartitions:
         self._next_trial = 0.0
 
     def record(self, errors: Mapping[Partition, str], counts: Mapping[str, int]) -> None:
-        """Mark these partitions as down. ``counts`` has the number of partitions of each topic, if known."""
+        """Mark the partitions in ``errors`` as down, each with the name of its error.
+
+        ``counts`` maps Kafka topics to their numbers of partitions, and may be empty.
+        """
         now = monotonic()
         with self._lock:
             self._counts |= counts
@@ -72,7 +75,11 @@ class DownPartitions:
             self._failures.pop(partition, None)
 
     def split(self, sendings: Sequence[Sending]) -> Split:
-        """Separate the records for partitions that are down from the others, keeping their order."""
+        """Separate the records for partitions that are down from the others, keeping their order.
+
+        If a record may go to any partition, it is assigned to one that is available, if there is
+        one.
+        """
         oldest = monotonic() - _FORGET_AFTER
         with self._lock:
             self._failures = {key: each for key, each in self._failures.items() if each.at > oldest}
@@ -101,8 +108,9 @@ class DownPartitions:
     def trial(self, *, delays_others: bool) -> Iterator[bool]:
         """Yield whether the caller may now send records to test if down partitions have recovered.
 
-        Only one thread at a time may run this test. If the test would delay other records of the
-        same batch, it is allowed only after the trial interval has passed.
+        Only one thread at a time may run this test. ``delays_others`` says whether the test would
+        delay other records of the same batch. If so, it is allowed only once ``trial_interval``
+        seconds have passed since the previous test.
         """
         with self._lock:
             is_early = delays_others and monotonic() < self._next_trial

@@ -309,10 +309,11 @@ class KafkaPublisher:
         return False
 
     def _hold(self, split: Split, *, may_try: bool) -> list[Receipt]:
-        """Return receipts that postpone the records whose partitions are known to be down.
+        """Return receipts for the records in ``split.held``, whose partitions are known to be down.
 
-        From time to time, if ``may_try`` is true, the first record for each such partition is sent
-        to test whether it has recovered. The other records are never sent by this method.
+        Normally these records are postponed without being sent. From time to time, if ``may_try``
+        is true, the first record for each partition is sent as a test, and its receipt has the real
+        outcome. If the partition has recovered, its other records are reported as not sent.
         """
         tried: dict[UUID, str] = {}
         is_down = False

@@ -65,10 +65,11 @@ class Delivery(NamedTuple):
 def copy_of(
     delivery: Delivery, added: Mapping[str, str], *, with_value: bool = True
 ) -> KafkaRecord:
-    """Return a copy of a received record, to send to a retry or dead-letter topic.
+    """Return a copy of a received record, to retry, dead-letter or requeue it.
 
-    The headers of earlier retries are replaced with ``added``. If ``with_value`` is false, the copy
-    has no value, and a header points to the original record instead.
+    The headers that this library added to earlier copies are replaced with ``added``. If
+    ``with_value`` is false, the copy has no value, and a header points to the original record
+    instead.
     """
     record = delivery.record
     first = {name: value for name, value in record.headers if name in (EXCHANGE, ROUTING_KEY)}

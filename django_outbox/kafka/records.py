@@ -100,9 +100,10 @@ def from_kafka(
 
 
 def headers_of(record: KafkaRecord) -> dict[str, str | int | bytes | None]:
-    """Decode the record's headers.
+    """Return the record's headers as a dict, with the values decoded as UTF-8.
 
-    If a name occurs more than once, the last value wins, as in Kafka's own clients.
+    A value that is not UTF-8 stays bytes, and this library's attempt count and retry delay become
+    integers. If a name occurs more than once, the last value wins, as in Kafka's own clients.
     """
     return dict(_decoded(record.headers))
 

@@ -120,7 +120,12 @@ class KafkaSource(Source):
     # Fetching.
 
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
-        """Return the next records. Join the consumer group first if this has not happened yet."""
+        """Return up to ``limit`` records, waiting up to ``timeout`` seconds for the first.
+
+        If the source has not joined its consumer group, it joins first. Raise ``SourceUnavailable``
+        if Kafka is down, or ``SourceMisconfigured`` if a topic or a permission is missing at the
+        start.
+        """
         if error := self._unreported:
             self._unreported = None
             raise error
@@ -189,11 +194,11 @@ class KafkaSource(Source):
                     self._polled.append(Delivery.of(partition, each))
 
     def _take(self, limit: int) -> list[Delivery]:
-        """Take the next batch of at most ``limit`` records from those already polled.
+        """Remove and return at most ``limit`` of the records that were already polled.
 
-        The first batch contains only one record from each partition. After that, the limit for a
-        partition is the number of its records that this process has handled successfully, not
-        counting duplicates.
+        A partition contributes at most as many records as this process has handled from it, not
+        counting duplicates, but it may always contribute one. Batches therefore start small, in
+        case a record crashed the partition's previous owner.
         """
         polled, self._polled = self._polled, deque()
         taken: list[Delivery] = []
@@ -229,8 +234,8 @@ class KafkaSource(Source):
     def decode(self, item: Incoming) -> Message | None:
         """Convert a received record to a ``Message``, or return None if it should be skipped.
 
-        Tombstones (records without a value) and events whose topic this queue does not handle are
-        skipped.
+        Tombstones (records with neither a value nor CloudEvents headers) and events whose topic
+        this queue does not handle are skipped. An invalid record raises ``MalformedMessage``.
         """
         delivery: Delivery = item.handle
         refuse_too_large(item.body)
@@ -247,18 +252,22 @@ class KafkaSource(Source):
         return str(item.headers.get(f"{PREFIX}id") or item.handle)
 
     def is_lost(self, item: Incoming) -> bool:
-        """Return whether this process has lost the record's partition to another consumer.
+        """Return whether the record's partition was taken from this process after it was fetched.
 
-        The record must then not be handled here, because the new owner receives it again.
+        The record must then not be handled, because the partition's next owner receives it again.
         """
         return not item.handle.partition.is_ours
 
     def is_connected(self) -> bool:
-        """Return whether the brokers answered the last request."""
+        """Return whether a Kafka client is open, with no unresolved connection error."""
         return self._client is not None and self._brokers is _Brokers.UP
 
     def is_drained(self) -> bool:
-        """Return whether every assigned partition is paused or has been read to its end."""
+        """Return whether there is nothing left to fetch.
+
+        This is true once the consumer group is joined, no polled record is waiting, and every
+        assigned partition is paused or has been read to its end.
+        """
         partitions = self._partitions.values()
         is_read = all(each.is_at_end or each in self._paused for each in partitions)
         return self._has_joined and is_read and not self._polled
@@ -266,7 +275,7 @@ class KafkaSource(Source):
     # Settling.
 
     def ack(self, item: Incoming) -> None:
-        """Mark the record as done. The client commits the new offset within a second."""
+        """Mark the record as done. By default, the client commits the new offset within a second."""
         delivery: Delivery = item.handle
         # Count only records that were really handled, because duplicates and failures may lie
         # before the record that crashed an earlier process.
@@ -276,7 +285,12 @@ class KafkaSource(Source):
                 self._client.store_offsets(offsets=[delivery.partition.at(delivery.offset + 1)])
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
-        """Copy the record to a retry topic, and store its offset once the copy is confirmed."""
+        """Copy the record to a retry topic, so that it is handled again after ``delay``.
+
+        ``failures`` is the number of failed attempts to record in the copy. The original is marked
+        as done once Kafka confirms the copy. A record that is too large to copy is dead-lettered
+        instead.
+        """
         wait = self._queue.wait_for(delay)
         headers = {ATTEMPTS: str(failures), STILL_TO_WAIT: str(wait.time + wait.left)}
         if item.redelivered:
@@ -287,7 +301,10 @@ class KafkaSource(Source):
         self.ack(item)
 
     def dead_letter(self, item: Incoming, reason: str) -> None:
-        """Copy the record to the dead-letter topic, and store its offset once the copy is confirmed."""
+        """Copy the record to the dead-letter topic, and mark it as done once Kafka confirms the copy.
+
+        If the record is too large to copy, the dead letter only points to it.
+        """
         headers = dead_letter_headers(reason, item.queue, item.cause)
         if not self._copy(item, self._queue.dead_letter_queue, headers):
             self._dead_letter_without_value(item, reason)
@@ -306,7 +323,11 @@ class KafkaSource(Source):
     def _copy(
         self, item: Incoming, topic: str, headers: dict[str, str], *, with_value: bool = True
     ) -> bool:
-        """Publish a copy of the record. Return False if its value is too large for the topic."""
+        """Publish a copy of the record to the Kafka topic, and return True once it is confirmed.
+
+        Return False if the record's value is too large. Any other failure raises
+        ``SourceUnavailable``.
+        """
         sending = Sending(uuid4(), topic, copy_of(item.handle, headers, with_value=with_value))
         if self._producer is None:
             self._producer = Client(self._options)
@@ -322,7 +343,7 @@ class KafkaSource(Source):
         return not error
 
     def flush(self) -> None:
-        """Commit the stored offsets now.
+        """Commit the offsets of the records that are marked as done, unless Kafka is down.
 
         If the offset of a retried record were lost, both the original and its copy would be
         delivered.
@@ -357,26 +378,30 @@ class KafkaSource(Source):
     # Waiting. The consumer must keep polling, or Kafka would remove it from its group.
 
     def pause(self, key: Hashable) -> None:
-        """Stop fetching records from this partition."""
+        """Stop fetching records from the partition ``key``, until ``resume()`` is called for it."""
         if isinstance(key, AssignedPartition) and key.is_ours:
             self._paused.add(key)
             self._pause([key])
 
     def resume(self, key: Hashable) -> None:
-        """Fetch records from this partition again."""
+        """Fetch records again from the partition ``key``, which ``pause()`` has stopped."""
         if isinstance(key, AssignedPartition) and key in self._paused:
             self._paused.remove(key)
             self._resume([key])
 
     def skip_queues(self, names: frozenset[str]) -> None:
-        """Pause consuming by leaving the consumer group. The next ``fetch()`` joins it again."""
+        """Leave the consumer group, because an operator has paused or resumed its queue.
+
+        ``names`` is ignored, because the source has only one queue. The next ``fetch()`` joins the
+        group again.
+        """
         self._disconnect()
 
     def keep_alive(self, *, idle: bool) -> None:
         """Stay in the consumer group while the worker is busy or waiting, without fetching.
 
-        This polls with all partitions paused, so that rebalances can proceed. The next ``fetch()``
-        resumes them.
+        This polls with all partitions paused, so that rebalances can proceed, and the next
+        ``fetch()`` resumes them. Unless the worker is ``idle``, it polls only every few seconds.
         """
         if self._client is None or not (idle or monotonic() - self._polled_at > _POLL_INTERVAL):
             return
@@ -468,7 +493,7 @@ class KafkaSource(Source):
         )
 
     def _probe(self, client: KafkaClient) -> str:
-        """Find out whether the brokers answer. Return the name of the error if they do not."""
+        """Ask the brokers for their topics. Return "" if they answer, or else the error's name."""
         try:
             client.list_topics(timeout=_PROBE_TIMEOUT)
         except KafkaException as error:

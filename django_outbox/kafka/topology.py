@@ -29,6 +29,8 @@ def declare(
 ) -> Iterator[Finding[KafkaTopic]]:
     """Create the missing topics, compare the existing ones, and yield the result for each.
 
+    With ``dry_run``, missing topics are only reported.
+
     :raises BrokerUnavailable: If Kafka is unreachable.
     """
     with _admin(options) as admin:
@@ -64,7 +66,10 @@ def size_limits(topics: Iterable[str], options: KafkaOptions) -> dict[str, int |
 
 @contextmanager
 def _admin(options: KafkaOptions) -> Iterator[AdminClient]:
-    """Create an admin client, and turn its errors into ``BrokerUnavailable``."""
+    """Yield an admin client. A Kafka error in the ``with`` block raises ``BrokerUnavailable``.
+
+    An invalid ``CONFIG`` option raises ``ImproperlyConfiguredOutbox``.
+    """
     handshakes = Handshakes()
     try:
         admin = AdminClient(options.admin_config() | {"error_cb": handshakes.note})

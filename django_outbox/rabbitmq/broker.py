@@ -57,7 +57,7 @@ class RabbitMQBroker(Broker):
 
     @property
     def address(self) -> str:
-        """The broker's hosts and ports, for use in messages."""
+        """The broker's hosts and ports, to show in error messages and reports."""
         return " or ".join(map(str, configured_connection(self.alias).addresses))
 
     def queues(self) -> Sequence[WorkQueue]:
@@ -73,10 +73,11 @@ class RabbitMQBroker(Broker):
         return declare(topology(self.alias), connection, dry_run=dry_run)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """Return which queues receive which topics.
+        """Return which queues receive which topics, and which published topics reach no queue.
 
-        The bindings come from RabbitMQ's management API if ``ask_broker`` is true and the API's URL
-        is configured. Otherwise they come from the settings.
+        ``published`` maps each topic to the alias of its publisher. The bindings come from
+        RabbitMQ's management API if ``ask_broker`` is true and the API's URL is configured.
+        Otherwise they come from the settings.
         """
         planned, caveat = topology(self.alias), ""
         if ask_broker and planned.management_url:
@@ -104,7 +105,10 @@ class RabbitMQBroker(Broker):
         prefetch: int,
         on_turn: Callable[[], object],
     ) -> Worker:
-        """Return a worker that consumes all the given queues over one connection."""
+        """Return a worker that consumes all the given queues over one connection.
+
+        It runs the named ``consumers``, or all consumers of the queues if none is named.
+        """
         options = read_consumer_options(queues, consumers, prefetch, publisher=self.alias)
         return create_worker(options, on_turn)
 
@@ -121,10 +125,11 @@ class RabbitMQBroker(Broker):
 
     @contextmanager
     def destination(self, consumer: str, queue: str) -> Iterator[Destination]:
-        """Yield an object that replays messages to one consumer by publishing directly to its
-        queue.
+        """Yield an object that replays messages by publishing them directly to a consumer's queue.
 
-        Its connection is closed when the ``with`` block ends.
+        If ``queue`` is empty, the queue is looked up in ``OUTBOX["TOPOLOGY"]``, and
+        ``NoQueueOfConsumer`` is raised unless exactly one fits. The connection is closed when the
+        ``with`` block ends.
         """
         work_queue, patterns = _queue_of(topology(self.alias), consumer, queue)
         timeout = outbox_settings().confirm_timeout.total_seconds()
@@ -161,7 +166,11 @@ class RabbitMQBroker(Broker):
 
 
 def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> dict[str, str]:
-    """Return an explanation for each published topic that reaches no queue."""
+    """Return a dict that maps each published topic that reaches no queue to an explanation.
+
+    ``published`` maps topics to publisher aliases. Topics are skipped if their publisher has no
+    ``EXCHANGE`` option or sends Celery tasks.
+    """
     found = {}
     for topic, alias in published.items():
         options = outbox_settings().publishers[alias].options
@@ -177,7 +186,10 @@ def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> di
 
 
 def _bound_queues(planned: Topology, bindings: Sequence[Binding]) -> list[WorkQueue]:
-    """Return every queue that the exchange routes to, with the patterns of its bindings."""
+    """Return every queue that ``planned.exchange`` routes to, with the patterns that lead to it.
+
+    The partitions of a configured queue are returned as one queue.
+    """
     keys: dict[str, set[str]] = {}
     for name, key in _queues_behind(planned.exchange, bindings):
         keys.setdefault(planned.work_queue(name).name, set()).add(key)
@@ -209,7 +221,11 @@ def _queues_behind(
 
 
 def _queue_of(known: Topology, name: str, queue: str) -> tuple[WorkQueue, tuple[str, ...]]:
-    """Return the consumer's queue and the topic patterns that should be sent to it."""
+    """Return the queue and the topic patterns for a replay to the consumer ``name``.
+
+    ``queue`` names the queue. If it is empty, the queue is looked up in ``known``, and
+    ``NoQueueOfConsumer`` is raised unless exactly one fits.
+    """
     patterns = consumer_named(name).patterns if is_registered(name) else ()
     named = known.work_queue(queue) if queue else known.queue_of(name)
     if named is not None:

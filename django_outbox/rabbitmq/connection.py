@@ -108,8 +108,8 @@ class Connection:
     def call(self, function: Callable[[], object]) -> None:
         """Run the function in the I/O thread as soon as the connection is open.
 
-        If the connection is already closed or fails to open, the function is still called, with
-        ``close_reason`` set.
+        If the connection fails to open, the function is still called, with ``close_reason`` set. If
+        the connection is already closed, the function runs immediately in the caller's thread.
         """
         with self._lock:
             if self.close_reason is None:
@@ -143,9 +143,9 @@ class Connection:
         return self._io.stream.get_write_buffer_size() if self._io.stream else 0
 
     def write(self, frames: bytes) -> None:
-        """Send complete frames, bypassing pika.
+        """Send already encoded AMQP frames, bypassing pika.
 
-        All writes from one event loop iteration are sent together.
+        Small writes from one event loop iteration are combined.
         """
         if self._io.stream:
             self._io.stream.write(frames)

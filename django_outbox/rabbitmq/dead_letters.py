@@ -118,8 +118,11 @@ class RabbitMQDeadLetters:
     ) -> Visit:
         """Call ``decide`` for each dead letter, and keep, requeue or discard it accordingly.
 
-        At most ``most`` dead letters of ``queue`` are read. The result counts what was done with
-        them.
+        ``queue`` is the dead-letter queue. At most ``most`` dead letters are read, or all if it is
+        None. Return the counts of what was done.
+
+        :raises DeadLettersUnavailable: If the queue is missing or inaccessible, stays locked by
+            another reader, or has a delivery limit, so that reading it could drop messages.
         """
         with closing(AskingConnection(self._connection, "dead letters")) as broker:
             _lock_queue(broker, queue)
@@ -133,12 +136,12 @@ class RabbitMQDeadLetters:
 
     @quiet_pika()
     def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        """Move dead letters out of a RabbitMQ queue, and return the numbers of moved and refused
-        ones.
+        """Move dead letters from a RabbitMQ queue into the database, and return the counts.
 
-        ``keep`` is called with each chunk and stores it in the database. Only the dead letters that
-        it has stored are removed from the queue. Nothing is moved if another process is reading the
-        queue.
+        ``keep`` is called with each chunk and stores it. Only the dead letters that it has stored
+        are removed from the queue. The work ends early once ``is_stopped`` returns true or
+        ``_MOVED_AT_ONCE`` dead letters are moved. Nothing is moved if another process is reading
+        the queue.
         """
         with closing(AskingConnection(self._connection, "dead letters")) as broker:
             is_ours = _try_lock(broker, queue)
@@ -252,7 +255,11 @@ class RabbitMQDeadLetters:
         publisher: ConfirmingPublisher,
         visit: Visit,
     ) -> Iterator[Delivery]:
-        """Publish a copy of each dead letter, and yield the original once the copy is confirmed."""
+        """Send dead letters back to the queue in which they failed, and yield those that succeed.
+
+        ``queue`` is their dead-letter queue. Each one is yielded once RabbitMQ has confirmed its
+        copy, but is not acknowledged. Failures are recorded in ``visit``.
+        """
         work_queue = next(
             (each for each in self._topology.queues if each.dead_letter_queue == queue), None
         )
@@ -293,7 +300,7 @@ class _Portions(Subscription):
         super().__init__(options, (queue,), prefetch=_PORTION)
 
     def portion(self, size: int) -> list[Delivery]:
-        """Return the next ``size`` messages, or fewer if another consumer has received the rest."""
+        """Return the next ``size`` messages, or fewer after a timeout or a lost connection."""
         if self._is_paused:
             self.call(self._resume)
         taken: list[Delivery] = []
@@ -350,7 +357,8 @@ def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
 def _lock_queue(broker: AskingConnection, queue: str) -> None:
     """Lock the dead-letter queue, because two concurrent readers would each see only a part.
 
-    The lock is an exclusive queue, which RabbitMQ deletes when this connection closes.
+    The lock is an exclusive queue, which RabbitMQ deletes when this connection closes. Raise
+    ``DeadLettersUnavailable`` if another process still holds it after ``_PATIENCE`` seconds.
     """
     until = monotonic() + _PATIENCE
     while not _try_lock(broker, queue):
@@ -394,10 +402,11 @@ _MOST_ARGUMENTS: Final = 20
 
 
 def limit_in_force(own: int | None, policy: int | None, default: int | None) -> int | None:
-    """Return the effective delivery limit of a queue, or None if it is unlimited.
+    """Return how often a quorum queue may deliver a message, or None if there is no limit.
 
-    This follows RabbitMQ's rules. The lower of the queue's own limit and the policy's limit
-    applies, and a negative value means unlimited. The default applies only if neither is set.
+    ``own`` is the limit that the queue was declared with, and ``policy`` is the one that a RabbitMQ
+    policy sets. The lower one applies, and a negative value or ``NO_LIMIT`` means unlimited. The
+    broker's ``default`` applies only if both are None.
     """
     given = [limit for limit in (own, policy) if limit is not None]
     limit = min((limit for limit in given if limit >= 0), default=NO_LIMIT) if given else default
@@ -405,7 +414,9 @@ def limit_in_force(own: int | None, policy: int | None, default: int | None) -> 
 
 
 def _own_limit(broker: AskingConnection, queue: str) -> int | None:
-    """Return the delivery limit with which the queue was declared, or None if there was none.
+    """Return the delivery limit with which a quorum queue was declared, or None if there was none.
+
+    For a classic queue, return ``NO_LIMIT``. For a stream, raise ``DeadLettersUnavailable``.
 
     AMQP cannot read a queue's arguments. However, redeclaring a queue with different arguments
     fails with an error that reveals the actual value. If the queue is deleted in the meantime, this
@@ -485,7 +496,7 @@ def _restored(raw: RawLetter, tag: int = 0) -> Delivery:
 
 
 def _death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the ``x-death`` entry from the last time RabbitMQ dead-lettered the message."""
+    """Return the ``x-death`` entry from the last time RabbitMQ dead-lettered the message, or {}."""
     deaths = headers.get("x-death")
     last = deaths[0] if isinstance(deaths, list) and deaths else None
     return last if isinstance(last, Mapping) else {}

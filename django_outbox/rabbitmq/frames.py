@@ -202,7 +202,8 @@ def _long(raw: bytes) -> bytes:
 def utf8(text: str, part: str) -> bytes:
     """Encode the text as UTF-8.
 
-    Raise ``UnsendableMessage`` if it contains an unpaired surrogate.
+    If it contains an unpaired surrogate, raise ``UnsendableMessage``. ``part`` is the name for the
+    text in that error, such as "its body".
     """
     try:
         return text.encode()
@@ -241,7 +242,11 @@ class RawDelivery(NamedTuple):
 
 
 class DeliveryReader:
-    """Extracts deliveries from one connection's incoming bytes, which may be split anywhere."""
+    """Extracts the delivered messages from the bytes that one connection to RabbitMQ receives.
+
+    Call it with each chunk of bytes, which may end anywhere. It calls ``on_delivery`` with each
+    complete message.
+    """
 
     def __init__(self, on_delivery: Callable[[RawDelivery], object]) -> None:
         self._on_delivery = on_delivery
@@ -253,9 +258,10 @@ class DeliveryReader:
         """
 
     def __call__(self, data: bytes) -> bytes:
-        """Extract the deliveries from ``data``, and return the remaining frames for pika.
+        """Pass each complete delivery to ``on_delivery``, and return all other frames for pika.
 
-        An incomplete frame is buffered until the next call.
+        An incomplete frame is buffered until the next call. If any frames were removed, a heartbeat
+        frame is added, so that pika knows that the connection is alive.
         """
         data = self._waiting + data if self._waiting else data
         if data.startswith(_OTHER_PROTOCOL):
@@ -422,9 +428,10 @@ class RawProperties(NamedTuple):
     ) -> bytes:
         """Encode the properties for a persistent copy of the message.
 
-        Headers for which ``without`` returns True are removed, and those in ``added`` are added.
-        The expiration is replaced. The user id is removed, because the broker would compare it with
-        the connection's user. Everything else is copied byte for byte.
+        Headers for whose name ``without`` returns True are removed, and those in ``added`` are
+        added. ``expiration`` is the copy's lifetime in milliseconds, or "" for no limit. The user
+        id is removed, because the broker would compare it with the connection's user. Everything
+        else is copied byte for byte.
         """
         table = b"".join(_added_header(name, value) for name, value in added.items())
         table += b"".join(entry for name, entry in self.entries if not without(name))

@@ -56,7 +56,11 @@ def _read(
     understand: Callable[[Any], _Understood],
     name: str = "",
 ) -> _Understood:
-    """Fetch all resources of one kind in the virtual host, or only the one with this name."""
+    """Fetch resources from the management API, and return ``understand`` applied to the JSON answer.
+
+    ``kind`` is the type of resource, such as "queues". With ``name``, only that resource is
+    fetched, and otherwise all in the virtual host. Any failure raises ``BrokerUnavailable``.
+    """
     parts, address = urlsplit(url), connection.addresses[0]
     virtual_host = quote(connection.virtual_host or address.virtual_host, safe="")
     user = unquote(parts.username or "") or address.username

@@ -15,9 +15,9 @@ from django_outbox.rabbitmq.topology import AskingConnection, Topology
 
 
 class RabbitMQMonitor:
-    """The ``QueueMonitor`` for the queues in ``OUTBOX["TOPOLOGY"]``.
+    """Reads the message and consumer counts of the queues in ``OUTBOX["TOPOLOGY"]`` and ``unlisted``.
 
-    AMQP reports only the messages that are ready. Those that a consumer has prefetched are not counted.
+    Messages that a consumer has prefetched are not counted, because AMQP does not report them.
     """
 
     transport = "rabbitmq"

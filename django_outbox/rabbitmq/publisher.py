@@ -117,7 +117,10 @@ class ConfirmingPublisher:
             return unexpected_error(self._alias, error, messages)
 
     def send(self, outgoing: Sequence[Outgoing]) -> list[Receipt]:
-        """Publish already encoded messages, which must all go to the same exchange."""
+        """Publish already encoded messages, wait for the confirms, and return a receipt for each.
+
+        The messages must all go to the same exchange.
+        """
         deadline = monotonic() + self._options.longest_publish - _GRACE
         batch = PendingConfirms(outgoing, self._options.confirm_timeout)
         self._send(batch, deadline)
@@ -319,7 +322,7 @@ class PendingConfirms:
         self.written += 1
 
     def refused(self, reason: str) -> None:
-        """Record that the next message could not be encoded as frames, so it has no delivery tag."""
+        """Reject the next message without sending it, because it is too large for AMQP's frames."""
         message_id = self.messages[self.written].message_id
         self.receipts.append(Receipt(message_id, Outcome.REJECTED, reason, Cause.TOO_LARGE))
         self.written += 1
@@ -334,7 +337,11 @@ class PendingConfirms:
                 self._returned[each] = reason
 
     def confirmed(self, tag: int, *, multiple: bool, acked: bool) -> None:
-        """Create receipts for the messages in this batch that an ack or nack covers."""
+        """Create receipts for the messages in this batch that an answer from RabbitMQ covers.
+
+        The answer covers the delivery tag ``tag`` and, with ``multiple``, all earlier tags.
+        ``acked`` is false if RabbitMQ refused the messages.
+        """
         if multiple:
             tags = list(takewhile(tag.__ge__, self._unconfirmed))
         else:
@@ -469,7 +476,11 @@ class ConfirmingConnection(Connection):
             self._probe(batch)
 
     def _write(self) -> None:
-        """Write part of the first unwritten batch, and schedule the next part."""
+        """Write the next part of the oldest batch that is not completely written, and schedule more.
+
+        Nothing is written while the channel is not ready, the broker is blocking publishers, or too
+        much data is waiting for the socket.
+        """
         batch = next((each for each in self._batches if not each.is_written), None)
         if batch is None or not self._is_ready or self._blocked or self._is_write_scheduled:
             return
@@ -560,7 +571,11 @@ class ConfirmingConnection(Connection):
             self._end_batch(batch, reason)
 
     def _probe_before_timeout(self, batch: PendingConfirms) -> None:
-        """Probe the broker before the confirm timeout, to tell a broker outage from a failed message."""
+        """Test whether the broker still responds, shortly before the batch's confirm timeout.
+
+        If the batch then times out, the test decides whether that counts as an outage, a slow
+        broker or a failed attempt.
+        """
         probe = PendingConfirms((), 0)
         self._batches[probe] = None
         self._probe(probe)
@@ -583,6 +598,8 @@ class ConfirmingConnection(Connection):
 
     def _probe(self, probe: PendingConfirms) -> None:
         """Check on a separate channel whether the broker accepts messages.
+
+        ``probe`` is an empty batch, which is finished when the broker answers.
 
         RabbitMQ reports a memory or disk alarm only to connections that publish. So the probe
         publishes to a queue that does not exist, and then sends a request. During an alarm, the
@@ -629,12 +646,12 @@ def bisect_rejected(
     attempt: Callable[[Sequence[Outgoing]], PendingConfirms],
     has_time: Callable[[], bool],
 ) -> list[Receipt]:
-    """Find the messages that make RabbitMQ close the channel.
+    """Find the messages that make RabbitMQ close the channel, and return a receipt for every message.
 
-    The batch is split in half and resent, repeatedly. A failed attempt is counted only for a
-    message that closes the channel when it is sent alone. ``attempt`` must send messages on a
-    private channel and wait for the result. Messages that cannot be tried in time are reported as
-    not sent.
+    The messages in ``rejected`` are sent again, and each group that closes the channel is split in
+    half. So a message is blamed for closing it only if no other unconfirmed message could be the
+    cause. ``attempt`` must send messages on a private channel and wait for the result. Once
+    ``has_time`` returns false, the remaining messages are reported as not sent.
     """
     receipts: list[Receipt] = []
     parts = deque([rejected])

@@ -42,9 +42,11 @@ def first_routing_key(delivery: Delivery) -> str:
 
 
 class Republisher:
-    """Publishes copies of deliveries, and then acknowledges the originals.
+    """Retries or dead-letters received messages, by publishing a copy and acknowledging the original.
 
-    If a copy is not confirmed, the delivery stays unacknowledged and ``SourceUnavailable`` is raised.
+    If RabbitMQ refuses the copy itself, for example because of its size, the original is rejected
+    and goes to the dead-letter exchange. After any other failure, the original stays unacknowledged
+    and ``SourceUnavailable`` is raised.
 
     Only the handler thread may use this object. It has its own connection, because a broker that is
     low on memory stops reading from publishing connections, and the acks of other messages must
@@ -59,8 +61,9 @@ class Republisher:
     def retry(
         self, delivery: Delivery, delay: timedelta, attempts: int, *, may_be_poison: bool = False
     ) -> None:
-        """Schedule the message for redelivery after ``delay``, by moving it to a wait queue.
+        """Schedule the message for redelivery after ``delay``.
 
+        The message is moved to a wait queue, from which RabbitMQ returns it when it expires.
         ``attempts`` is the number of failed attempts to record in its headers. ``may_be_poison``
         also records that the message may have crashed a consumer process.
         """
@@ -115,9 +118,11 @@ def copy_of(
     added: Mapping[str, str | int],
     expiration: str = "",
 ) -> Outgoing:
-    """Return a copy of a received message with the ``added`` headers.
+    """Return a copy of a received message, addressed to ``exchange`` with ``routing_key``.
 
-    The broker's headers and this library's earlier retry headers are removed.
+    The broker's headers and this library's earlier retry headers are removed. The headers in
+    ``added`` are added, and so are two that record the original exchange and routing key.
+    ``expiration`` is the copy's lifetime in milliseconds, or "" for no limit.
     """
     first_exchange = delivery.headers.get(EXCHANGE)
     if not isinstance(first_exchange, str):

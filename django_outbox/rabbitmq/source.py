@@ -83,9 +83,12 @@ def read_consumer_options(
     """Return the ``ConsumerOptions`` for consuming these queues.
 
     ``names`` lists the consumers to run. If it is empty, all consumers of the queues are run.
+    ``publisher`` is the alias of the publisher whose connection to use, or "" for the connection of
+    ``OUTBOX["TOPOLOGY"]``.
 
-    :raises ImproperlyConfiguredOutbox: If a setting is invalid or no consumer is declared.
-    :raises UnknownConsumer: If no consumer has one of the given names.
+    :raises ImproperlyConfiguredOutbox: If a setting or ``prefetch`` is invalid, or a queue has no
+        consumer to run.
+    :raises UnknownConsumer: If one of the names is not that of a declared consumer.
     """
     connection, known = configured_connection(publisher), topology(publisher)
     if not 1 <= prefetch <= 65_535:
@@ -190,14 +193,16 @@ class RabbitMQSource(Source):
         return str(item.handle.properties.message_id or super().id_of(item))
 
     def ack(self, item: Incoming) -> None:
-        """Acknowledge the message. The ack is sent with others after a few milliseconds."""
+        """Acknowledge the message. Acks are collected for up to 50 ms and sent together."""
         item.handle.ack()
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
         """Schedule the message for redelivery after ``delay``.
 
-        The message is copied to a wait queue, and the original is acknowledged once the copy is
-        confirmed.
+        The message is copied to a queue in which it waits, and the original is acknowledged once
+        the copy is confirmed. ``failures`` is the number of failed attempts to record in the copy.
+        If the message has not yet waited out an earlier delay, the rest of that delay is used
+        instead.
         """
         if item.due_at and item.due_at > datetime.now(UTC):
             delay = still_to_wait(item.headers)  # This is the next step of a long delay.
@@ -221,11 +226,11 @@ class RabbitMQSource(Source):
         return is_replaced or subscription.is_closed
 
     def is_connected(self) -> bool:
-        """Return whether RabbitMQ has accepted the subscription."""
+        """Return whether the source has a subscription to its queues that RabbitMQ has accepted."""
         return self._subscription is not None and self._subscription.was_receiving
 
     def is_drained(self) -> bool:
-        """Return whether the queues seem to be empty, because no message has arrived for a second."""
+        """Return whether the queues seem empty: the source is connected and was idle for a second."""
         return self.is_connected() and monotonic() - self._silent_since >= _DRAINED_AFTER
 
     def flush(self) -> None:
@@ -247,23 +252,22 @@ class RabbitMQSource(Source):
         )  # Nothing is delivered while the prefetch limit is reached.
 
     def keep_alive(self, *, idle: bool) -> None:
-        """Decide whether to subscribe again with a prefetch limit that suits the handlers' speed.
+        """Make the next ``fetch()`` resubscribe if the prefetch limit does not suit the handlers.
 
-        Subscribing again returns the prefetched messages to RabbitMQ, before they exceed its
-        ``consumer_timeout``.
-
-        The decision is final until the next ``fetch()`` subscribes again. Otherwise later
-        deliveries would overtake those that the worker has already skipped.
+        Subscribing again returns the prefetched messages to RabbitMQ before slow handlers let them
+        exceed its ``consumer_timeout``. Until then, the worker skips those messages. The decision
+        is never reversed, because later messages would then overtake the skipped ones. Nothing is
+        checked while the worker is ``idle``.
         """
         subscription = self._subscription
         if subscription and not idle and self._prefetch.needs_resize(subscription.unacked):
             self._must_resubscribe = True
 
     def skip_queues(self, names: frozenset[str]) -> None:
-        """Stop receiving from the named queues, because their consumers are paused.
+        """Stop receiving from the named queues, which are paused, and receive from all others.
 
-        All prefetched messages are returned to RabbitMQ. The next ``fetch()`` subscribes to the
-        other queues again.
+        All prefetched messages are returned to RabbitMQ, including those of the other queues. The
+        next ``fetch()`` subscribes to the other queues again.
         """
         self._skipped = names
         self._unsubscribe()
@@ -310,7 +314,11 @@ class RabbitMQSource(Source):
 
 
 def may_be_poison(delivery: Delivery) -> bool:
-    """Return whether the delivery's history suggests that it crashed a consumer process."""
+    """Return whether the message was redelivered so often that it may have crashed a consumer process.
+
+    That takes two redeliveries on a quorum queue, and one on a classic queue, which does not count
+    them. A header preserves the suspicion when the message is retried.
+    """
     headers = delivery.headers
     if has_poison_mark(headers):
         return True

@@ -91,9 +91,10 @@ class AckWindow:
         self._done -= self._is_done.pop(tag, False)
 
     def take(self) -> list[tuple[int, bool]]:
-        """Remove and return the acks that can be sent now, as (tag, multiple) pairs.
+        """Remove the deliveries that are marked as done, and return the acks to send for them.
 
-        One ack with ``multiple`` covers everything before the first unfinished delivery. Each
+        Each ack is a (delivery tag, multiple) pair, in which ``multiple`` means that it covers all
+        earlier tags too. One ack covers everything before the first unfinished delivery. Each
         finished delivery after that gets its own ack.
         """
         in_turn = list(takewhile(self._is_done.__getitem__, self._is_done))
@@ -177,10 +178,10 @@ class Subscription(Connection):
         return taken
 
     def ack(self, tag: int) -> None:
-        """Mark a delivery as done, so that it is acknowledged shortly.
+        """Mark the delivery with this tag as done, so that it is acknowledged shortly.
 
-        Acks are collected for a few milliseconds, because each send wakes the I/O thread, which
-        takes the GIL from the handler thread.
+        Acks are collected for up to 50 ms, because each send wakes the I/O thread, which takes the
+        GIL from the handler thread.
         """
         with self._acks:
             is_urgent = self._window.done(tag) == max(self._prefetch // 2, 1)

@@ -136,7 +136,7 @@ class WorkQueue(ConsumedQueue):
 
     @property
     def is_ordered(self) -> bool:
-        """Whether a failed message blocks later messages instead of going to a wait queue."""
+        """Whether a failed message blocks later ones until it is retried, as in a partitioned queue."""
         return self.partitions > 0
 
     @property
@@ -204,9 +204,11 @@ class Topology:
         yield Exchange(self.dead_letter_exchange, "direct")
 
     def items_of(self, queue: WorkQueue, *, has_buckets: bool) -> Iterator[Item]:
-        """Yield the exchanges, queues and bindings that one work queue needs.
+        """Yield the exchanges, queues and bindings that one configured queue needs.
 
-        If ``has_buckets`` is false, only the consistent hash exchange chooses the partition.
+        ``has_buckets`` matters only for a partitioned queue. If it is true, a message's
+        ``x-outbox-bucket-N`` header chooses the partition. Otherwise, RabbitMQ's consistent hash
+        exchange does.
         """
         yield Queue(queue.dead_letter_queue, _dead_letter_arguments(queue))
         yield Binding(self.dead_letter_exchange, queue.dead_letter_queue, queue.name)
@@ -259,15 +261,21 @@ _ANY: Final = "any-with-x"
 
 
 def _by_bucket(entrance: str, partitions: int) -> str:
-    """Return the name of the exchange that chooses a partition from a message's bucket header.
+    """Return the name of the exchange that chooses a partition by the ``x-outbox-bucket-N`` header.
 
-    The bucket is computed from the aggregate id. Each number of partitions has its own exchange.
+    The publisher computes that header from the aggregate id. ``entrance`` is the name of the
+    exchange through which messages reach the partitioned queue. Each number of partitions has its
+    own exchange.
     """
     return f"{entrance}.{partitions}"
 
 
 def _by_hash(entrance: str) -> str:
-    """Return the name of the exchange that chooses a partition if there is no bucket header."""
+    """Return the name of the exchange that chooses a partition by hashing the aggregate id.
+
+    It receives the messages that have no ``x-outbox-bucket-N`` header. ``entrance`` is the name of
+    the exchange through which messages reach the partitioned queue.
+    """
     return f"{entrance}.hash"
 
 
@@ -330,9 +338,12 @@ def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
 
 
 def configured_connection(publisher: str = "") -> ConnectionOptions:
-    """Return the parsed connection options for consuming and declaring.
+    """Return the parsed options for connecting to RabbitMQ to consume messages or create queues.
 
-    :raises ImproperlyConfiguredOutbox: If the options are invalid.
+    :param publisher: The alias of the publisher whose options to use. If this is empty, the options
+        come from ``OUTBOX["TOPOLOGY"]`` if it has a URL, and otherwise from the publisher
+        ``default``.
+    :raises ImproperlyConfiguredOutbox: If the options are missing or invalid.
     """
     connection, problems = read_connection_options(*connection_settings(publisher))
     if connection is None:
@@ -448,8 +459,10 @@ _PLUGIN: Final = "rabbitmq_consistent_hash_exchange"
 def declare(
     topology: Topology, options: ConnectionOptions, *, dry_run: bool = False
 ) -> Iterator[Finding[Item]]:
-    """Declare each exchange, queue and binding, and yield the result for each. It is safe to call
-    this repeatedly.
+    """Create each missing exchange, queue and binding in RabbitMQ, and yield the result for each.
+
+    It is safe to call this repeatedly. With ``dry_run``, nothing is changed, and bindings are not
+    checked.
 
     :raises BrokerUnavailable: If RabbitMQ is unreachable.
     """
@@ -545,7 +558,10 @@ def _is_in_use(queue: str, broker: AskingConnection) -> bool:
 
 
 def _unbind_former(queue: WorkQueue, channel: Any, done: Callable[[Any], None]) -> None:
-    """Remove the bindings left by an earlier release or by a different number of partitions."""
+    """Remove a partitioned queue's bindings from an earlier release or another number of partitions.
+
+    ``done`` is called once RabbitMQ has removed them all.
+    """
     entrance, _ = queue.entrance
     most = len(BUCKETS)
     for number in range(most):
@@ -600,7 +616,10 @@ class AskingConnection(Connection):
         return answer if isinstance(answer, CloseReason) else None
 
     def on_closed(self, reason: CloseReason) -> None:
-        """Answer the pending request with the reason, since some refusals close the connection."""
+        """Make a waiting ``ask()`` end with the reason why the connection closed.
+
+        RabbitMQ refuses some requests by closing the connection.
+        """
         self._resolve(reason)
 
     def _open_channel(self, question: Callable[[Any, Callable[[Any], None]], object]) -> None:
