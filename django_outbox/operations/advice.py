@@ -45,8 +45,9 @@ _ADVICE: dict[str, Promise] = {
         "The message exceeds the broker's size limit. Raise the limit, or discard the message."
     ),
     Cause.ABANDONED: _(
-        "Every relay that claimed this message crashed or lost its lease before it recorded the outcome."
-        " Check the relays' logs for crashes and out-of-memory kills before you requeue the message."
+        "The message had no attempts left when a relay claimed it. Unless MAX_ATTEMPTS was lowered, a relay"
+        " crashed or lost its lease during the last attempt. Check the relays' logs for crashes and"
+        " out-of-memory kills before you requeue the message."
     ),
     Cause.UNHANDLED: _(
         "No consumer handles this topic. Declare a consumer or route the topic elsewhere, then requeue"

@@ -415,7 +415,7 @@ def _unroutable(
     """
     left = timeout - waited
     if left <= timedelta(0):
-        return Dead(receipt.reason, receipt.kind)
+        return Dead(receipt.reason, receipt.kind, last_cause=receipt.cause)
     ceiling = min(max(waited, base), cap)
     delay = min(ceiling * rng.uniform(0.5, 1), left)
     return Retry(delay, receipt.reason, receipt.kind, is_charged=False, last_cause=receipt.cause)
@@ -433,8 +433,10 @@ def is_exhausted(attempts: int, policy: RetryPolicy) -> bool:
 def exhausted(attempts: int) -> Dead:
     """Return the decision to mark a message as dead because it had no attempts left when it was claimed.
 
-    ``attempts`` includes the attempt that this claim has counted. The stored reason says that
-    relays died or lost their lease, which is the usual cause.
+    ``attempts`` includes the attempt that this claim has counted.
     """
-    reason = f"the relay died or lost its lease in each of {attempts - 1} attempts"
+    reason = (
+        f"the relay died or lost its lease in the last of {attempts - 1} attempts,"
+        " or MAX_ATTEMPTS was lowered"
+    )
     return Dead(reason, cause=Cause.ABANDONED.value, last_cause=Cause.ABANDONED)

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox.batches import Claimed, Dead, Published, Released, Retry
+from django_outbox.causes import Cause
 from django_outbox.policies import RetryPolicy, UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.relay.policy import BatchSize, Breaker, is_exhausted, settlement, settlements
@@ -54,7 +55,12 @@ def nowhere_to_go(*hours, topic="invoice.issued", attempts=2):
     ]
     receipts = {
         each.row_id: Receipt(
-            each.message.id, Outcome.REJECTED, "no queue", "returned", is_unroutable=True
+            each.message.id,
+            Outcome.REJECTED,
+            "no queue",
+            "returned",
+            is_unroutable=True,
+            cause=Cause.RETURNED,
         )
         for each in claimed
     }
@@ -69,6 +75,7 @@ def test_a_message_with_nowhere_to_go_is_tried_for_a_day_whatever_its_attempts()
     assert not any(each.is_charged for each in found[:4])
     assert found[3].delay <= timedelta(hours=0.01), "its last attempt is at the end of its time"
     assert (found[5].reason, found[5].cause) == ("no queue", "returned")
+    assert {each.last_cause for each in found} == {Cause.RETURNED}
 
 
 def test_of_those_with_nowhere_to_go_one_is_tried_again_soon_and_the_others_rarely():
