@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from django.db import router
 from django.db.models import QuerySet
 
 from django_outbox.databases import database_for, outbox_alias
@@ -70,7 +69,7 @@ def check_rows(
 
 def _in_order(rows: QuerySet[Any], alias: str) -> QuerySet[Any]:
     """Return the rows in the order of the import. Raise ``ImportStopped`` if they are in another database."""
-    theirs = router.db_for_write(rows.model)
+    theirs = rows.select_for_update().db  # The alias of using(), or else the router's for writing.
     if theirs != alias:
         raise ImportStopped(
             f"{rows.model._meta.label} is in the database {theirs!r} and the outbox in"

@@ -96,6 +96,14 @@ def test_rows_of_another_database_are_refused(database, settings):
         import_rows(waiting(), event, str)
 
 
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_queryset_that_names_another_database_is_refused(database):
+    add(1)
+    with pytest.raises(ImportStopped, match=r"'sqlite'.*'default'"):
+        import_rows(waiting().using("sqlite"), event, str)
+    assert waiting().count() == 1
+
+
 class ReadsFromReplica:
     def db_for_read(self, model, **hints):
         return "sqlite"
