@@ -24,6 +24,13 @@ from tests.support.services import do_without, session_name
 _PATIENCE = 60
 
 
+def _memory_folder() -> str | None:
+    """Return a folder in memory if there is room. MongoDB waits for the disk for each index it creates."""
+    folder = "/dev/shm"
+    has_room = os.access(folder, os.W_OK) and shutil.disk_usage(folder).free > 4 * 2**30
+    return folder if has_room else None
+
+
 class MongoDBServer:
     """A running server. ``is_standalone``: no replica set, and so no transactions."""
 
@@ -31,7 +38,7 @@ class MongoDBServer:
         import pymongo
 
         self.port = free_port()
-        self._folder = tempfile.mkdtemp(prefix="mongod-")
+        self._folder = tempfile.mkdtemp(prefix="mongod-", dir=_memory_folder())
         user: dict[str, Any] = {}
         if os.getuid() == 0:  # it does not run as root
             shutil.chown(self._folder, "nobody")
