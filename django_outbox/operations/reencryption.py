@@ -319,12 +319,16 @@ def _is_current(row: _Row, task: Task) -> bool:
 
 def _member_kids(row: _Row) -> Iterator[str]:
     """Yield the key id of each encrypted field, or "" if it is corrupt or in plaintext."""
-    for member in _own_members(row):
-        try:
-            yield member_kid(member.value[WRAPPER])
-        except EncryptionError:
-            yield ""
+    yield from (_kid_of(member.value) for member in _own_members(row))
     yield from ("" for _ in _unsealed(row))
+
+
+def _kid_of(wrapper: Any) -> str:
+    """Return the key id of an encrypted JSON value, or "" if the value is corrupt."""
+    try:
+        return member_kid(wrapper[WRAPPER])
+    except EncryptionError:
+        return ""
 
 
 def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
@@ -346,7 +350,7 @@ def _result_kids(using: str) -> Iterator[str]:
     runs = TaskRun.objects.using(using).filter(_may_be_sealed("return_value")).order_by("pk")
     values = runs.values_list("pk", "return_value")
     while chunk := list[tuple[int, Any]](values.filter(pk__gt=after)[:_CHUNK]):
-        yield from (member_kid(value[WRAPPER]) for _, value in chunk if is_wrapper(value))
+        yield from (_kid_of(value) for _, value in chunk if is_wrapper(value))
         after = chunk[-1][0]
 
 

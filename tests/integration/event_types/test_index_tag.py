@@ -228,12 +228,18 @@ def test_the_census_reads_few_messages_at_a_time_and_payloads_only_where_somethi
 def test_the_census_counts_sealed_results_of_tasks_and_no_others(database):
     token = seal_member("1", keyring=keyring(), topic=TOPIC, message_id=uuid4(), pointer="/a")
     now = timezone.now()
-    for value in (None, {"return_value": 1}, {"return_value": "$jwe"}, wrap(token)):
+    for value in (
+        None,
+        {"return_value": 1},
+        {"return_value": "$jwe"},
+        wrap(token),
+        wrap("a.b.c.d.e"),
+    ):
         TaskRun.objects.create(
             message_id=uuid4(), started_at=now, last_attempted_at=now, return_value=value
         )
     census = PayloadSource().census("default")
-    assert (census.kids, census.keyless) == ({"2026a": 1}, 0)
+    assert (census.kids, census.keyless) == ({"2026a": 1}, 1)
 
 
 def test_a_row_that_a_relay_holds_is_left_to_the_next_pass(database, settings):
