@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cache, cached_property
 from typing import Any, ClassVar, Final, NoReturn
 
+from amqp.exceptions import AMQPError, MessageNacked
 from celery import Celery, Task
 from celery.exceptions import (
     Ignore,
@@ -25,6 +26,7 @@ from celery.exceptions import (
 from celery.signals import worker_process_shutdown
 from celery.utils.time import maybe_make_aware
 from kombu import Connection, Exchange, Queue, pools
+from kombu.exceptions import OperationalError
 
 from django_outbox.amqp import is_brokers
 from django_outbox.celery import compat
@@ -79,6 +81,9 @@ logger = logging.getLogger("django_outbox.consumers.celery")
 #
 # On RabbitMQ, the original is acknowledged only after the broker has confirmed that a queue
 # received the copy. The message can briefly exist twice, but it is never lost.
+
+#: The AMQP reply codes for a copy that is too large or invalid, or that the user may not publish.
+_NEVER_COPIED: Final = (311, 403, 406, 501, 502)
 
 
 class DeadLettered(RejectMessage):
@@ -140,12 +145,19 @@ def sending(task: Any, options: dict[str, Any]) -> Iterator[dict[str, Any]]:
             yield {**options, **_visibility_options(confirming, options)}
         return
     with resending(), pools.connections[confirming].acquire(block=True) as connection:
-        yield {
-            "connection": connection,
-            "mandatory": True,
-            **options,
-            **_wait_options(task.request, options),
-        }
+        try:
+            yield {
+                "connection": connection,
+                "mandatory": True,
+                **options,
+                **_wait_options(task.request, options),
+            }
+        except Retry:
+            raise
+        except BaseException:
+            # A confirmation may still arrive, and py-amqp would take it for that of the next copy.
+            connection.collect()
+            raise
 
 
 def dead_letter(task: Any, reason: str, cause: str = "") -> bool:
@@ -185,6 +197,23 @@ def dead_letter(task: Any, reason: str, cause: str = "") -> bool:
             },
         )
     return True
+
+
+def _must_requeue(request: Any, error: BaseException) -> bool:
+    """Return whether to requeue a message whose copy for the dead-letter queue raised this error.
+
+    Otherwise the message is rejected, and RabbitMQ dead-letters it without a reason. A quorum queue
+    keeps it until that has succeeded, but a classic queue drops it if the dead-letter queue does not
+    take it. So a classic queue's message is rejected only if no later copy could succeed either.
+    """
+    work_queue = _work_queue(request)
+    if work_queue is None or work_queue.kind == "quorum":
+        return False
+    if isinstance(error, OperationalError):  # kombu wraps some errors of py-amqp.
+        error = error.__cause__ or error
+    if isinstance(error, AMQPError):
+        return error.reply_code not in _NEVER_COPIED
+    return isinstance(error, OSError | OperationalError | MessageNacked | SoftTimeLimitExceeded)
 
 
 def _visibility_options(connection: Any, options: dict[str, Any]) -> dict[str, Any]:
@@ -667,6 +696,8 @@ class ConsumerMixin:
                 DeadLettered(result) if dead_letter(self, reason, cause) else RejectMessage(result)
             )
         except Exception as trouble:  # Each kombu transport raises its own errors.
+            if _must_requeue(self.request, trouble):
+                return self._requeue(class_name(trouble))
             logger.warning(
                 "%s: message %r is rejected without its reason, because publishing a copy to the"
                 " dead-letter queue raised %s",

@@ -7,7 +7,8 @@ import pika
 import pytest
 from celery import Celery
 from celery.contrib.testing.worker import start_worker
-from celery.signals import task_postrun, worker_ready
+from celery.contrib.testing.worker import test_worker_started as worker_started
+from celery.signals import task_postrun
 from django.db import connections
 from kombu import Exchange, Queue
 
@@ -23,10 +24,10 @@ def close_connections(**kwargs):
     connections.close_all()
 
 
-@worker_ready.connect
-def wake_often(sender, **kwargs):
+@worker_started.connect
+def wake_often(worker, **kwargs):
     """An idle worker would notice its shutdown only after ten seconds."""
-    sender.timer.call_repeatedly(0.05, lambda: None)
+    worker.timer.call_repeatedly(0.05, lambda: None)
 
 
 @pytest.fixture(autouse=True)
@@ -40,6 +41,8 @@ class TestCelery(OnRabbitMQ):
     """tests/faults/test_celery_consumers.py kills real workers for the cases that are skipped here."""
 
     retry_delay = timedelta(seconds=1.2)
+    # A quorum queue would keep a refused dead letter itself, and retry it only after three minutes.
+    kind = "classic"
 
     def publish(self, messages):
         for message in messages:
@@ -50,15 +53,11 @@ class TestCelery(OnRabbitMQ):
         properties = pika.BasicProperties("application/json", "utf-8", headers)
         self.plant.send_to_queue(json.dumps([[], {}, {}]).encode(), properties)
 
-    @pytest.mark.skip(reason="The task rejects it, and RabbitMQ retries that only after 3 minutes.")
-    def test_a_message_stays_if_its_dead_letter_cannot_be_written(self):
-        pass
-
     def consume(self, consumer, until):
         def handle(message):
             consumer.handler(message)
 
-        name, kind = self.plant.queue, {"x-queue-type": "quorum"}
+        name, kind = self.plant.queue, {"x-queue-type": self.kind}
         queue = Queue(name, Exchange(""), routing_key=name, no_declare=True, queue_arguments=kind)
         with Celery(broker=self.plant.broker.url, set_as_current=False, fixups=[]) as app:
             app.conf.update(

@@ -23,10 +23,11 @@ pytestmark = pytest.mark.usefixtures("database")
 
 class OnRabbitMQ(TransportConformance):
     timeout = PATIENCE
+    kind = "quorum"
 
     @pytest.fixture(autouse=True)
     def queue(self, rabbitmq, outbox_settings):
-        self.plant = Plant(rabbitmq)
+        self.plant = Plant(rabbitmq, TYPE=self.kind)
         self.letters = []
         outbox_settings(TOPOLOGY=self.plant.settings)
         with rabbitmq.proxy() as self.proxy:
