@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 from django.db import Error as DatabaseError
 
-from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import serving
 from django_outbox.deliveries.dispatch import Dispatcher
@@ -124,12 +123,6 @@ class DeliveryWorkers(Workers):
         if concurrency > 1 and len(consumers) > 1:
             source = DatabaseSource(self._dispatcher, skipping=self._not_for_spare, turns=turns)
             self._spare.append(Worker(source, consumers))
-
-    @property
-    def is_hung(self) -> bool:
-        """Return whether a handler has been running for longer than ``CONSUMER_TIMEOUT``."""
-        timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
-        return any((call := each.busy_with) and call[1] > timeout for each in self._sources)
 
     def store_consumers(self) -> None:
         """Save the consumers' names and topic patterns, so that a relay creates deliveries for

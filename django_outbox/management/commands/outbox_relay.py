@@ -7,7 +7,10 @@ from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from functools import partial
+from math import inf
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -34,6 +37,7 @@ from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import (
     BrokerProbes,
+    Condition,
     LivenessFile,
     ReadinessFile,
     ServiceManager,
@@ -112,7 +116,8 @@ class Command(ProcessCommand):
         runs_tasks = options["tasks"] is not None
         try:
             settings, alias = outbox_settings(), options["database"] or outbox_alias()
-            workers = _task_workers(alias, options["tasks"]) if runs_tasks else None
+            pulse = _Pulse(settings)
+            workers = _task_workers(alias, options["tasks"], pulse) if runs_tasks else None
             if options["batch_size"] is not None:
                 settings = replace(settings, batch_size=options["batch_size"])
             elif runs_tasks and (workers is None or _runs_handlers(settings, _topics(options))):
@@ -130,7 +135,7 @@ class Command(ProcessCommand):
                     settings,
                     topics=_topics(options),
                     by_priority=runs_tasks,
-                    watcher=lambda condition: [watch(condition) for watch in watchers],
+                    watcher=partial(_report, watchers, None if options["once"] else pulse),
                     probes=probes,
                 )
                 if workers:
@@ -161,14 +166,14 @@ class Command(ProcessCommand):
             )
 
 
-def _task_workers(alias: str, queues: Sequence[str]) -> DeliveryWorkers | None:
+def _task_workers(alias: str, queues: Sequence[str], pulse: _Pulse) -> DeliveryWorkers | None:
     """Return the workers that run Django tasks from the database transport in this relay's process.
 
     Return None if no task is routed to the database transport.
     """
     if all(each.name != TASK_CONSUMER for each in routed_consumers()):
         return None
-    return DeliveryWorkers(alias, [task_consumer(queues)], task_queues=queues)
+    return DeliveryWorkers(alias, [task_consumer(queues)], task_queues=queues, on_turn=pulse.beat)
 
 
 def _runs_handlers(settings: OutboxSettings, topics: TopicSelection) -> bool:
@@ -201,6 +206,30 @@ def _watchers(
         if manager := ServiceManager.from_environment(os.environ, longest_turn):
             watchers.append(manager)
         yield watchers
+
+
+class _Pulse:
+    """Notices a task worker whose loop has stood still for longer than ``CONSUMER_TIMEOUT``."""
+
+    def __init__(self, settings: OutboxSettings) -> None:
+        self._timeout = settings.consumers.consumer_timeout.total_seconds()
+        self._deadline = inf
+
+    def beat(self) -> None:
+        """Record that the worker is between two tasks, idle or waiting for the end of an outage."""
+        self._deadline = monotonic() + self._timeout
+
+    @property
+    def has_stopped(self) -> bool:
+        """Return whether the last beat is older than the timeout."""
+        return monotonic() > self._deadline
+
+
+def _report(watchers: Sequence[Watcher], pulse: _Pulse | None, condition: Condition) -> None:
+    """Pass the relay's condition to the health reporters, unless a task hangs in another thread."""
+    if pulse is None or not pulse.has_stopped:
+        for watch in watchers:
+            watch(condition)
 
 
 def _topics(options: Mapping[str, Any]) -> TopicSelection:

@@ -1,5 +1,7 @@
 """Django tasks over the database transport."""
 
+import threading
+import time
 from datetime import timedelta
 
 import pytest
@@ -22,7 +24,7 @@ from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
 from tests.support.deliveries import SETTINGS, booked, consume, make_due, running
 from tests.support.stories import page_of, story
-from tests.support.threads import elsewhere, wait_until
+from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
 
 from . import tasks
 from .conftest import LOCAL
@@ -212,3 +214,32 @@ def test_the_page_of_a_task_shows_its_failure():
         assert story(row)["consumer django-tasks"] == expected
     assert "<code>django_tasks/tasks.py:" in page_of(row)
     assert "Refused: ledger" in page_of(row, revealed=True)
+
+
+hangs, goes_on = threading.Event(), threading.Event()
+
+
+@task
+def hang():
+    hangs.set()
+    goes_on.wait(PATIENCE)
+
+
+def test_a_relay_is_not_alive_while_a_task_exceeds_the_consumer_timeout(
+    outbox_settings, monkeypatch, tmp_path
+):
+    hangs.clear()
+    goes_on.clear()
+    monkeypatch.setattr("django_outbox.relay.health.TOUCH_INTERVAL", 0)
+    outbox_settings(CONSUMERS={"CONSUMER_TIMEOUT": 0.2})
+    alive = tmp_path / "alive"
+    with running("--tasks", "--liveness-file", str(alive), command="outbox_relay"):
+        wait_until(alive.exists, "the relay runs")
+        hang.enqueue()
+        wait_for(hangs, "the task runs")
+        try:
+            wait_until(lambda: time.time() - alive.stat().st_mtime > 0.5, "it is old", patience=10)
+        finally:
+            goes_on.set()
+        alive.unlink()
+        wait_until(alive.exists, "it is updated again")
