@@ -5,8 +5,10 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
+from math import ceil
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from django.core.management.base import CommandError
 from django.db import connections
@@ -46,7 +48,10 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail
-from django_outbox.transports.worker import share_process
+from django_outbox.transports.worker import Worker, share_process
+
+#: A process may prefetch at most this many times ``--max-messages`` from RabbitMQ.
+_MOST_RETURNED: Final = 4
 
 
 class Command(ProcessCommand):
@@ -191,11 +196,9 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
             " the work with --queue and --consumers."
         )
     queues, publisher = options["queue"] or [], options["publisher"]
+    receiver = partial(receiver_for, queues, names, publisher=publisher, on_turn=on_turn)
     try:
-        workers = [
-            receiver_for(queues, names, options["prefetch"], publisher=publisher, on_turn=on_turn)
-            for _ in range(options["concurrency"])
-        ]
+        first = receiver(options["prefetch"])
     except ImproperlyConfiguredOutbox as error:
         if queues or publisher:
             raise
@@ -203,8 +206,52 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
             f"To run consumers without a broker, add a publisher with the backend {DATABASE_PUBLISHER!r} to"
             f" OUTBOX['PUBLISHERS']. To receive from a broker, pass --queue. {error}"
         ) from error
-    share_process(workers)
-    return Workers(workers, options["max_messages"])
+    prefetch = _prefetch(first, options)
+    workers = [first if prefetch == options["prefetch"] else receiver(prefetch)]
+    workers += [receiver(prefetch) for _ in range(options["concurrency"] - 1)]
+    return _BrokerWorkers(workers, options["max_messages"])
+
+
+def _prefetch(worker: Worker, options: Mapping[str, Any]) -> int:
+    """Return ``--prefetch``, reduced on RabbitMQ to what the process handles before ``--max-messages``.
+
+    RabbitMQ counts a delivery for each prefetched message that an exiting process returns. A message
+    that many processes prefetch would reach its queue's delivery limit without being tried.
+    """
+    wanted: int = options["prefetch"]
+    most: int | None = options["max_messages"]
+    if most is None or worker.source.transport != "rabbitmq":
+        return wanted
+    subscriptions: int = len(worker.source.queues) * options["concurrency"]
+    # The source prefetches at least two batches from each queue.
+    least = 2 * subscriptions * max((each.batch or 1 for each in worker.consumers), default=1)
+    if least > _MOST_RETURNED * most:
+        raise CommandError(
+            f"--max-messages must be at least {ceil(least / _MOST_RETURNED)}. This process prefetches"
+            f" at least {least} messages, and RabbitMQ counts those that it returns towards their"
+            " delivery limit."
+        )
+    return min(wanted, max(most // subscriptions, 1))
+
+
+class _BrokerWorkers(Workers):
+    """Workers that each have their own connection to a broker."""
+
+    def __init__(self, workers: Sequence[Worker], max_messages: int | None) -> None:
+        super().__init__(workers, max_messages)
+        share_process(workers)
+        self._has_drained = False
+
+    def run_due(self, stop: Stop) -> int:
+        """Handle the messages that are due, and return their number.
+
+        Only the first call uses all threads. Each of them can find nothing while a partition moves
+        to another one, so only a worker that reads alone can tell that nothing is left.
+        """
+        is_first, self._has_drained = not self._has_drained, True
+        if is_first and len(self.workers) > 1 and (count := super().run_due(stop)):
+            return count
+        return self._run(self.workers[:1], stop, until_empty=True)
 
 
 def _uses_database(options: Mapping[str, Any]) -> bool:
