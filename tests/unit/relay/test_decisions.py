@@ -55,12 +55,7 @@ def nowhere_to_go(*hours, topic="invoice.issued", attempts=2):
     ]
     receipts = {
         each.row_id: Receipt(
-            each.message.id,
-            Outcome.REJECTED,
-            "no queue",
-            "returned",
-            is_unroutable=True,
-            cause=Cause.RETURNED,
+            each.message.id, Outcome.REJECTED, "no queue", "returned", is_unroutable=True
         )
         for each in claimed
     }
