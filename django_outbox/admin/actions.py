@@ -68,7 +68,11 @@ class MessageAction:
         return self.action.name
 
     def takes_now(self, selection: Selection | None = None) -> Q:
-        """Return the condition for messages that the action can change and no relay has leased."""
+        """Return a filter for the messages that the action can change and that are not in flight.
+
+        ``selection`` is the list's filters, if the action applies to all of their matches. It can
+        narrow the result: for example, a replay skips Celery tasks unless it names them.
+        """
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
         return (
             self.action.takes if selection is None else self.action.takes_from(selection)
@@ -193,7 +197,12 @@ class Chosen:
         yield "total", str(self.total)
 
     def last_id(self, among: OutboxMessageQuerySet) -> int:
-        """Return the highest row id that an action on the filter may change."""
+        """Return the highest row id that the action may change when it applies to a filter's
+        matches.
+
+        That is ``up_to`` or, if it is None, the highest id in ``among``. The result is lowered if
+        necessary, so that it is below the filter's ``before``.
+        """
         last: int | None = self.up_to
         if last is None:
             last = among.aggregate(last=Max("id"))["last"] or 0
@@ -235,7 +244,11 @@ class Preview:
 
 
 def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet) -> Preview:
-    """Count the messages that the action would change now, without changing them."""
+    """Count, by topic, the chosen messages in ``among`` that the action would change now.
+
+    Nothing is changed. For a filter, counting stops after ``MOST`` messages or ``SECONDS`` seconds,
+    and ``Preview.has_rest`` is then true.
+    """
     if chosen.selection is None:
         named = among.filter(pk__in=chosen.ids)
         # Read the leases only once, because a lease can start or expire between two queries.
@@ -256,7 +269,8 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
 class BulkOnMessages(BulkAction):
     """The admin's bulk action that requeues, discards or replays messages.
 
-    Each chunk commits together with the record of the action's progress.
+    It changes the messages in chunks. Each chunk commits together with the record of the action's
+    progress.
     """
 
     admin: MessagesAdmin
@@ -312,9 +326,10 @@ class BulkOnMessages(BulkAction):
 
 
 def command_for(action: MessageAction, selection: Selection) -> str:
-    """Return the management command that applies the action to all matches of the selection.
+    """Return the ``manage.py`` command line that applies the action to the selection's messages.
 
-    Return an empty string if the command's options cannot express the selection.
+    Return an empty string unless the selection is of dead or of published messages and the command
+    has an option for each of its filters.
     """
     if selection.state not in (MessageState.DEAD, MessageState.PUBLISHED):
         return ""
@@ -335,7 +350,10 @@ def command_for(action: MessageAction, selection: Selection) -> str:
 
 
 def chosen_ids(form: QueryDict) -> tuple[int, ...]:
-    """Return the ids of the selected rows. Raise ``BadRequest`` if there are none or too many."""
+    """Return the primary keys of the rows whose checkboxes were ticked in the posted form.
+
+    Raise ``BadRequest`` if there are none, if there are more than ``CHOSEN``, or if one is invalid.
+    """
     ids = tuple(map(_number, form.getlist(ACTION_CHECKBOX_NAME)))
     if not 0 < len(ids) <= CHOSEN:
         raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
@@ -353,7 +371,12 @@ def _number(text: object) -> int:
 
 
 def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpResponse:
-    """Show the confirmation page, or apply the action if the POST confirms it with a reason."""
+    """Show the confirmation page of the action ``name``, or start the action if the POST confirms
+    it with a reason.
+
+    ``name`` is ``requeue``, ``discard`` or ``replay``. A GET request is redirected to the message
+    list.
+    """
     if name not in ACTIONS:
         raise Http404
     if request.method != "POST":

@@ -1,6 +1,6 @@
 """Record who performed an admin action and why, in Django's admin log and with ``logging``.
 
-The log entry is written before the action runs, so an action that cannot be logged is not applied.
+Call these functions before the action runs, so that an action that cannot be logged is not applied.
 """
 
 from __future__ import annotations
@@ -30,9 +30,11 @@ def audit_rows(
     what: str,
     reason: str = "",
 ) -> None:
-    """Write one admin log entry for each row, which is then shown in that row's history.
+    """Write one entry in Django's admin log for each row, which is then shown in that row's
+    history.
 
-    The action is also sent to the Python logger, but without the reason.
+    ``what`` names the action, such as "Requeue". The action is also sent to the Python logger, but
+    without the reason.
     """
     LogEntry.objects.log_actions(_user_id(request), rows, CHANGE, _entry(what, reason))
     for row in rows:
@@ -50,10 +52,11 @@ def audit_rows(
 
 
 def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "") -> None:
-    """Write a single admin log entry for an action on a filter's matches or on dead letters.
+    """Write a single entry in Django's admin log for an action that is not recorded row by row.
 
-    The Python logger gets the entry's id instead of the filter, because the filter may contain an
-    aggregate id that identifies a person.
+    ``what`` names the action, and ``which`` describes its target, such as a filter, dead letters or
+    a pause. The Python logger gets the entry's id instead of ``which``, because that text may
+    contain an aggregate id that identifies a person.
     """
     entry = LogEntry.objects.create(
         user_id=_user_id(request),

@@ -17,7 +17,7 @@ from django_outbox.text import shortened
 
 
 class ActionFilter(admin.SimpleListFilter):
-    """A filter that offers the known actions without reading the table."""
+    """A list filter for the audit log by kind of action. Listing its choices needs no query."""
 
     title = _("action")
     parameter_name = "what"
@@ -59,7 +59,9 @@ class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
 
     @admin.display(description=_("who"))
     def who(self, row: AuditEntry) -> str:
-        """Return the operator's name, and where the action was started."""
+        """Return HTML with the operator's name and the action's origin, such as the admin or a
+        command.
+        """
         html = '{} <span class="outbox-note">({})</span>'
         return format_html(html, row.actor, row.get_origin_display())
 
@@ -70,7 +72,9 @@ class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
 
     @admin.display(description=_("action"))
     def summary(self, row: AuditEntry) -> str:
-        """Return the action, its selection and its reason for one cell, so that the list stays narrow."""
+        """Return HTML for one table cell that shows the action, what it was applied to, and the
+        reason.
+        """
         html = "<strong>{}</strong><div>{}</div><em>{}</em>"
         return format_html(html, self.what(row), shortened(row.selection, 200), row.reason)
 

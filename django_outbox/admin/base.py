@@ -44,7 +44,9 @@ class IndexedList(ChangeList):
 
 
 class ThemedActionForm(ActionForm):
-    """Django's action form, with the attribute that Unfold needs to show its submit button."""
+    """Django's action form, with the attribute that the admin theme Unfold needs to show its submit
+    button.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -73,7 +75,11 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return IndexedList
 
     def extra_path(self, route: str, view: Callable[..., HttpResponse], name: str) -> URLPattern:
-        """Return the URL pattern for an additional admin page that requires the view permission."""
+        """Return the URL pattern for an additional admin page that requires the view permission.
+
+        ``view`` is called with this admin, the request and the URL's arguments. The URL's name is
+        ``django_outbox_<model>_<name>``. ``ATOMIC_REQUESTS`` does not apply to the page.
+        """
 
         # Keep POST data, such as a searched personal value or a reason, out of error reports.
         @sensitive_post_parameters()
@@ -95,7 +101,11 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         *,
         is_personal: bool = False,
     ) -> TemplateResponse:
-        """Render an admin page. If ``is_personal`` is true, add headers that forbid caching."""
+        """Render ``admin/django_outbox/<model>/<template>`` with the admin's usual context and
+        ``context``.
+
+        If ``is_personal`` is true, add headers that forbid caching.
+        """
         request.current_app = self.admin_site.name
         shared = {
             **self.admin_site.each_context(request),
@@ -110,7 +120,7 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return response
 
     def list_address(self, query: str = "") -> str:
-        """Return the URL of the change list, with ``query`` appended."""
+        """Return the URL of the change list, followed by ``query``, which must include its ``?``."""
         name = f"admin:django_outbox_{self.opts.model_name}_changelist"
         return f"{reverse(name, current_app=self.admin_site.name)}{query}"
 

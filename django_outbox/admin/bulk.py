@@ -1,6 +1,7 @@
 """Start a bulk action, and show the page with its progress bar and its cancel button.
 
-The page's script posts one request for each step. Without JavaScript, the user presses a button instead.
+A bulk action runs in steps, each of which is one short request. The page's script posts these
+requests. Without JavaScript, the user presses a button for each step instead.
 """
 
 from __future__ import annotations
@@ -53,7 +54,11 @@ class BulkAction(ABC):
 
     @abstractmethod
     def is_permitted(self) -> bool:
-        """Return whether the user may apply the action. This is checked before each step."""
+        """Return whether the user may apply the action.
+
+        The progress page checks this before it continues or cancels the action. ``start()`` does
+        not check it.
+        """
 
     @abstractmethod
     def work(self, step: bulk.Step) -> bool:
@@ -63,11 +68,15 @@ class BulkAction(ABC):
 
     @abstractmethod
     def report(self, entry: AuditEntry) -> str:
-        """Return a sentence that says how much has been changed so far."""
+        """Return a sentence that tells the user how much the action has changed so far, according
+        to its audit log entry.
+        """
 
     @abstractmethod
     def origin(self, entry: AuditEntry) -> str:
-        """Return the path of the page from which such an action is started."""
+        """Return the URL path of the admin page that starts this kind of action. The progress page
+        links back to it.
+        """
 
     def start(
         self,
@@ -80,10 +89,13 @@ class BulkAction(ABC):
     ) -> HttpResponse:
         """Start the bulk action, carry out its first part, and return a redirect.
 
-        The redirect leads to ``back`` if the action is already complete, and otherwise to the
-        progress page.
+        The redirect leads to the progress page if work remains, and to ``back`` if the action is
+        complete or has failed. If the same form is posted twice, which its hidden field ``key``
+        reveals, the existing action is continued instead.
 
-        If the form's ``key`` has started an action already, that action is continued instead.
+        :param plan: The initial state, which ``work()`` receives as ``step.plan``.
+        :param selection: What the action applies to, for the audit log.
+        :param write_admin_log: Called once for a new action, before anything is changed.
         """
         new = new_entry(self.code, selection, Actor.of_request(self.request), reason)
         new.key = _key(self.request)
@@ -118,9 +130,10 @@ class BulkAction(ABC):
         return HttpResponseRedirect(back)
 
     def advance(self, entry: AuditEntry, seconds: float) -> str:
-        """Carry out the next part of the bulk action, and reload its audit log entry.
+        """Work on the bulk action for about ``seconds``, and reload its audit log entry.
 
-        Return the text of the error that interrupted the work, or an empty string.
+        Return the text of the ``OutboxError`` that interrupted the work, or an empty string if
+        there was none. Other exceptions propagate.
         """
         try:
             bulk.advance(entry, self.work, seconds)
@@ -139,9 +152,12 @@ def _key(request: HttpRequest) -> UUID:
 
 
 def progress_page(request: HttpRequest, key: UUID, offered: Iterable[BulkAction]) -> HttpResponse:
-    """Show a bulk action's progress. On POST, carry out its next part or cancel it.
+    """Show the progress of the bulk action with this ``key``. On POST, carry out its next part or
+    cancel it.
 
-    Only the user who started the action can continue it. Anybody who may apply such an action can cancel it.
+    ``offered`` lists the kinds of action that this page serves. Any other kind, or an unknown key,
+    raises ``Http404``. Only the user who started the action can continue it. Anybody who may apply
+    such an action can cancel it.
     """
     entry = bulk.find(key)
     action = next((each for each in offered if entry and each.code == entry.action), None)

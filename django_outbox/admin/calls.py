@@ -56,7 +56,11 @@ class CallStateFilter(admin.SimpleListFilter):
         return [{**first, "display": _("unresolved")}, *others]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        """Return the external calls in the selected state, or in any state during a search."""
+        """Return the external calls in the selected state, by default those whose outcome is
+        unknown.
+
+        During a search, or if "all" is selected, the state is ignored.
+        """
         if self.value() == "all" or request.GET.get("q"):
             return queryset
         if self.value() in CallState.values:
@@ -135,7 +139,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         return super().get_queryset(request).defer("outcome")
 
     def get_ordering(self, request: HttpRequest) -> tuple[str, ...]:
-        """Order by last update, newest first. The list of all calls is ordered by id."""
+        """Order by last update, newest first, or by descending id if the state filter is "all"."""
         return ("-id",) if request.GET.get("state") == "all" else ("-updated_at",)
 
     def get_urls(self) -> list[URLPattern]:
@@ -192,9 +196,12 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
 def resolve_page(
     admin: ExternalCallAdmin, request: HttpRequest, chosen: ExternalCallQuerySet | None = None
 ) -> HttpResponse:
-    """Show the form on which an operator records the outcome of external calls.
+    """Show the form on which an operator records whether external calls took effect, or save it if
+    it is valid.
 
-    If the submitted form is valid, write the admin log and then store the outcome.
+    ``chosen`` is the selected calls. By default, their ids are read from the POST data. Only the
+    first ``MOST`` calls whose outcome is unknown are resolved. A GET request is redirected to the
+    list.
     """
     if request.method != "POST":
         return HttpResponseRedirect(admin.list_address())
@@ -248,9 +255,10 @@ def resolve_page(
 def _requeue(
     admin: ExternalCallAdmin, request: HttpRequest, calls: list[ExternalCall], reason: str
 ) -> int:
-    """Requeue the dead-lettered messages of these external requests, and return their number.
+    """Requeue the dead-lettered messages of these external requests, and return how many were
+    requeued.
 
-    The user is told the result through Django's messages.
+    The user is told the result through Django's messages. After an ``OutboxError``, return 0.
     """
     which = ", ".join(f"{call.consumer}: {call.message_id}" for call in calls)
     audit_selection(request, which, gettext("Requeue"), reason)

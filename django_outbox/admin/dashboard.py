@@ -47,9 +47,9 @@ _WIDTH, _HEIGHT, _GAP = 300, 48, 2
 
 
 def bars(minutes: Sequence[Minute]) -> SafeString:
-    """Return an SVG chart with one bar per minute and a label for screen readers.
+    """Return an SVG chart of the number of published messages, with one bar per minute.
 
-    The bar of the current minute is paler, because that minute is not over.
+    The last bar is paler, because its minute is not over.
     """
     most = max((minute.published for minute in minutes), default=0)
     step = _WIDTH / max(len(minutes), 1)
@@ -208,7 +208,12 @@ def _recent(processes: Sequence[RelaySeen | ConsumerSeen]) -> list[RelaySeen | C
 
 
 def _url(admin: MessagesAdmin, request: HttpRequest, button: Button | None) -> str:
-    """Return the URL of a diagnosis's button, or "" if the user may not open it or the site lacks the page."""
+    """Return the URL of the admin page to which the button next to a problem on the dashboard
+    leads.
+
+    Return an empty string if there is no button, if the user may not view that page, or if the
+    admin site lacks it.
+    """
     if button is None:
         return ""
     app, model = button.model.split(".")

@@ -89,7 +89,9 @@ _REVEAL = "reveal"
 
 
 class BulkOnLetters(BulkAction):
-    """Requeues or discards the dead letters of one queue, in whichever store has that queue."""
+    """The admin's bulk action that requeues or discards the dead letters of one queue, on a broker
+    or in the database.
+    """
 
     admin: MessagesAdmin
 
@@ -147,7 +149,10 @@ class BulkOnLetters(BulkAction):
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """List a queue's first dead letters or show one of them. On POST, apply the chosen action."""
+    """List the first dead letters of the queue that the URL names, or show one of them.
+
+    On POST, requeue or discard the selected dead letters, or reveal the personal data of one.
+    """
     form = LetterForm(request.GET)
     selection = form.selection()
     revealed = request.POST.get("action") == _REVEAL
@@ -201,10 +206,11 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 
 
 def _tabs(stores: AllDeadLetters, current: str) -> dict[str, int | None]:
-    """Return the number of dead letters for each queue that gets a tab on the page.
+    """Return the number of dead letters for each queue that gets a tab on the page, or None if the
+    number is unknown.
 
-    An empty queue on a broker gets no tab if dead letters are moved to the database, unless it is
-    the current one.
+    If a broker's dead letters are moved to the database, the broker's queue gets no tab while it is
+    empty, unless it is the ``current`` queue.
     """
     return {
         queue: number
@@ -281,8 +287,11 @@ def _by_ids(chosen: list[str]) -> Selection:
 
 
 def _until(filters: Selection, shown_at: str) -> Selection:
-    """Return a selection of the dead letters that matched the page's filters when the page was
-    shown.
+    """Return a selection of the dead letters that match ``filters`` and were dead-lettered before
+    ``shown_at``.
+
+    ``shown_at`` is the time at which the page was shown, in ISO format. If it is invalid, raise
+    ``BadRequest``.
     """
     try:
         until = datetime.fromisoformat(shown_at).astimezone(UTC)

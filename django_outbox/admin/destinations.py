@@ -1,4 +1,6 @@
-"""The admin pages that list stored consumers and remove them."""
+"""The admin pages that list and remove the consumers and publishers in the ``Destination`` table,
+to which deliveries belong.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,10 @@ _SECONDS = 5.0
 
 
 class DestinationAdmin(ReadOnlyAdmin[Destination]):
-    """Lists the stored consumers and publishers. Removing one needs the permission to delete destinations."""
+    """The admin that lists the consumers and publishers in the ``Destination`` table.
+
+    Removing one requires the permission ``delete_destination``.
+    """
 
     list_display = ("name", "kind", "topics", "dead_letters", "in_the_code")
     ordering = ("kind", "name")
@@ -55,7 +60,9 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
         return rows if has_deliveries(rows.db) else rows.none()
 
     def get_urls(self) -> list[URLPattern]:
-        """Add the page that removes a consumer or its undeclared patterns."""
+        """Return Django's URL patterns, preceded by the one for the page that removes a destination
+        or its obsolete topic patterns.
+        """
         return [self.extra_path("<int:pk>/remove/", removal_page, "remove"), *super().get_urls()]
 
     @admin.display(description=gettext_lazy("topic patterns"), empty_value="-")
@@ -94,7 +101,7 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
 
 class RemovalForm(ReasonForm):
-    """The form that confirms the removal of a stored consumer.
+    """The form that confirms the removal of a consumer or publisher from the ``Destination`` table.
 
     It asks for a reason, and whether unfinished and dead deliveries may be deleted too.
     """
@@ -111,9 +118,11 @@ class _OutOfTime(Exception):
 
 
 def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpResponse:
-    """Show the confirmation form for removing a stored consumer, and remove the consumer on POST.
+    """Show the form for removing a consumer or publisher from the ``Destination`` table, and remove
+    it on a valid POST.
 
-    If the consumer is still in use, only the patterns that the code no longer declares are removed.
+    If the project still uses it, only the topic patterns that the code no longer declares are
+    removed. If there are none, an error is shown.
     """
     if not site.may(request, "delete"):
         raise PermissionDenied

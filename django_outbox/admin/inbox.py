@@ -69,9 +69,9 @@ def consumer_names(rows: QuerySet[Any]) -> list[str]:
 
 
 class ConsumerFilter(admin.SimpleListFilter):
-    """A filter that offers the consumers registered in this process.
+    """A list filter that offers the consumers registered in this process.
 
-    To find the rows of any other consumer, enter its name in the search box.
+    To see the rows of any other consumer, add ``?consumer=NAME`` to the URL.
     """
 
     title = _("consumer")
@@ -102,7 +102,9 @@ class ByMessageId(ReadOnlyAdmin[Row]):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Search by message id across all consumers, or by consumer name."""
+        """Return the rows with this message id if the search term is a UUID, and otherwise the rows
+        of the consumer with this exact name.
+        """
         term = search_term.strip()
         if not term:
             return queryset, False
@@ -173,7 +175,7 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[AggregateCursor], search_term: str
     ) -> tuple[QuerySet[AggregateCursor], bool]:
-        """Search for an aggregate by its type and id, across all consumers."""
+        """Return the rows of the aggregate that the search term names as ``type:id``."""
         if not search_term.strip():
             return queryset, False
         kind, number = split_aggregate(search_term.strip())

@@ -122,7 +122,11 @@ class FilterForm(forms.Form):
         return [self[name] for name in ("topic", "error", "since", "until")]
 
     def carried(self) -> list[tuple[str, str]]:
-        """Return the active filters that the form preserves in hidden inputs."""
+        """Return the name and value of each active filter that has no visible field, for the form's
+        hidden inputs.
+
+        ``after`` and ``before`` are left out, so that submitting the form starts a new search.
+        """
         names = ("state", "aggregate", "correlation", "tag")
         return [(name, value) for name in names if (value := self.data.get(name))]
 
@@ -133,14 +137,17 @@ class FilterForm(forms.Form):
 
 
 def selection_in(query: str) -> Selection | None:
-    """Return the ``Selection`` that a query string describes, or None if it is invalid."""
+    """Return the ``Selection`` that a query string of the message list describes, or None if a
+    filter is invalid.
+    """
     return FilterForm(QueryDict(query.lstrip("?"))).selection()
 
 
 def query_string(selection: Selection, **changes: Any) -> str:
-    """Return the query string for a selection, with the parameters in ``changes`` overridden.
+    """Return the query string, including its ``?``, with which the message list shows this
+    selection.
 
-    A value of None removes that parameter.
+    ``changes`` overrides query parameters. A value of None removes that parameter.
     """
     aggregate = selection.aggregate_id
     if selection.aggregate_type or ":" in aggregate:
@@ -164,10 +171,10 @@ def query_string(selection: Selection, **changes: Any) -> str:
 
 
 def split_aggregate(text: str) -> tuple[str, str]:
-    """Split ``type:id`` into the aggregate type and id.
+    """Split ``type:id`` at the first colon, and return the aggregate's type and id.
 
-    For a plain id the type is empty, which matches any type. An id that contains a colon can be
-    written as ``:id``.
+    For a plain id, the type is an empty string. An id that contains a colon can be written as
+    ``:id``.
     """
     kind, colon, rest = text.partition(":")
     return (kind, rest) if colon and rest else ("", text)
@@ -239,25 +246,33 @@ class MessageList(ChangeList):
 
     @property
     def this_page(self) -> dict[str, Any]:
-        """Return the template context for the action bar, as if only this page's rows existed."""
+        """Return the template context for Django's action bar, with a result count of only this
+        page's rows.
+        """
         rows = self.result_list
         return {"model_admin": self.model_admin, "result_list": rows, "result_count": len(rows)}
 
     @property
     def filters(self) -> str:
-        """Return the query string that selects this list."""
+        """Return the query string of the list's current filters, without the page number."""
         return query_string(self.selection)
 
     @property
     def further(self) -> str:
-        """Return the query string that resumes an incomplete search, or "" if it was complete."""
+        """Return the query string that continues the search among older messages, if it stopped at
+        its limit of time or matches.
+
+        Return an empty string if the search was complete.
+        """
         if self.found is None or self.found.looked_to is None:
             return ""
         return query_string(self.selection, before=self.found.looked_to)
 
     @property
     def looked_back_to(self) -> datetime | None:
-        """Return the creation time of the last scanned message, if the search was incomplete."""
+        """Return the creation time of the oldest message that an incomplete search has scanned, or
+        None if the search was complete.
+        """
         if self.found is None or self.found.looked_to is None:
             return None
         last = self.root_queryset.filter(pk=self.found.looked_to)

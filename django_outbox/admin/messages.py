@@ -181,7 +181,9 @@ def timeline(
 ) -> list[TimelineEntry]:
     """Return a message's timeline: past events by time, then its attempts, then its current state.
 
-    The row records only the last attempt. Earlier attempts appear only in the relays' logs.
+    ``message`` must come from ``with_state()``. ``entries`` are its entries in Django's admin log,
+    newest first. ``receivers`` are its outcomes at publishers, consumers and webhook endpoints. The
+    attempts are one summary entry, which a published message does not get.
     """
     clock: datetime = message.clock  # type: ignore[attr-defined]  # annotated
     past = [
@@ -279,7 +281,10 @@ _FAILED = (MessageState.RETRYING, MessageState.DEAD)
 
 
 def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
-    """Return a message with its payload and headers, or None. Task arguments are masked."""
+    """Return the message with the primary key ``object_id``, or None if there is none.
+
+    Its payload and headers are loaded, and the arguments of a task message are masked.
+    """
     try:
         pk = int(object_id)
     except ValueError:
@@ -342,10 +347,11 @@ def _message_page(
 
 
 def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResponse:
-    """Show a message with its personal data decrypted.
+    """Show a message's page with its personal data decrypted, and record that in the audit log and
+    in Django's admin log.
 
-    This requires a POST request and the reveal permission, and it is recorded in the admin log
-    first.
+    This requires the permission ``reveal_outboxmessage``. A request that is not a POST is
+    redirected to the masked page.
     """
     if request.method != "POST":
         return HttpResponseRedirect(admin.page_address(pk))
@@ -454,7 +460,9 @@ class OutboxMessageAdmin(MessagesAdmin):
     # Permissions.
 
     def actions_on(self, request: HttpRequest, state: MessageState | None) -> list[MessageAction]:
-        """Return the actions that the user may apply to messages in this state."""
+        """Return the actions that the user may apply to messages in this state, or an empty list if
+        ``state`` is None.
+        """
         return [
             action
             for action in ACTIONS.values()
@@ -490,7 +498,9 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.display(description=gettext_lazy("aggregate"), empty_value="-")
     def aggregate(self, message: OutboxMessage) -> SafeString | str:
-        """Return the aggregate's type and id as a link to all messages of that aggregate."""
+        """Return the aggregate's type and id as a link to all of its messages, or an empty string
+        if the message has no aggregate.
+        """
         if not message.aggregate_id:
             return ""
         name = f"{message.aggregate_type} {message.aggregate_id}".strip()
@@ -498,7 +508,9 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.display(description=gettext_lazy("when"))
     def timing(self, message: OutboxMessage) -> SafeString:
-        """Return the time that is relevant in the message's state, such as when it is next due."""
+        """Return HTML with the time that matters in the message's state, such as "due in 5
+        minutes".
+        """
         clock = message.clock  # type: ignore[attr-defined]  # annotated
         match state_of(message):
             case MessageState.PUBLISHED:

@@ -1,4 +1,4 @@
-"""The admin pages that list pauses, pause something and resume it."""
+"""The admin pages that list pauses, and that pause or resume a topic, a consumer or a queue."""
 
 from __future__ import annotations
 
@@ -85,14 +85,14 @@ class PauseAdmin(ReadOnlyAdmin[Pause]):
         ]
 
     def has_view_permission(self, request: HttpRequest, obj: Pause | None = None) -> bool:
-        """Return whether the user may view pauses. The permission to pause and resume includes
-        that.
-        """
+        """Return whether the user has the permission ``view_pause`` or ``operate_pause``."""
         return self.may(request, "view") or self.may(request, "operate")
 
 
 def list_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
-    """List the active pauses, and what other apps have paused."""
+    """Render the list of active pauses, including what other apps have paused, such as webhook
+    endpoints.
+    """
     context = {
         "title": _("Pauses"),
         "pauses": [

@@ -40,7 +40,9 @@ def masked_html(topic: str, payload: Any) -> SafeString:
 def revealed_html(topic: str, payload: Any, event_id: UUID | str) -> SafeString:
     """Return the payload as HTML, with its personal fields decrypted.
 
-    The caller must check the user's permission and must not let the result be cached.
+    ``topic`` and ``event_id`` must be those with which the fields were encrypted. A field that
+    cannot be decrypted is shown masked, with the reason. The caller must check the user's
+    permission and must not let the result be cached.
     """
     return _rendered(topic, payload, partial(_opened, topic, event_id))
 

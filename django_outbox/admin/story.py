@@ -1,4 +1,6 @@
-"""Prepare a message's receivers and failures for the pages of messages and dead letters."""
+"""Prepare, for the admin's pages, a message's failures and its outcome at each publisher, consumer
+and webhook endpoint.
+"""
 
 from __future__ import annotations
 
@@ -58,9 +60,11 @@ class ShownReceiver:
 
 
 def shown_failure(row: StoredFailure, *, revealed: bool) -> ShownFailure:
-    """Prepare a stored failure for display, and decrypt its traceback if ``revealed`` is true.
+    """Prepare a handler's stored failure for display, and decrypt its traceback if ``revealed`` is
+    true.
 
-    The caller must check the user's permission.
+    If decryption fails, the result has the reason in ``problem``. The caller must check the user's
+    permission.
     """
     __traceback_hide__ = True
     try:
@@ -71,7 +75,12 @@ def shown_failure(row: StoredFailure, *, revealed: bool) -> ShownFailure:
 
 
 def failures_of_letters(letters: Iterable[DeadLetter], *, revealed: bool) -> list[ShownFailure]:
-    """Return the stored failures of these dead letters, which were read with their bodies."""
+    """Return the stored exceptions that handlers have raised for these dead letters, prepared for
+    display.
+
+    The dead letters must have been loaded with their bodies. Malformed ones are skipped. Tracebacks
+    are included only if ``revealed`` is true.
+    """
     rows: dict[int, StoredFailure] = {}
     for letter in letters:
         with suppress(MalformedMessage, ValueError, RecursionError):
@@ -82,7 +91,12 @@ def failures_of_letters(letters: Iterable[DeadLetter], *, revealed: bool) -> lis
 def story_context(
     admin: MessagesAdmin, message: OutboxMessage, story: Story, *, revealed: bool
 ) -> dict[str, Any]:
-    """Return the template context that shows a message's state at each of its receivers."""
+    """Return the template context that shows a message's state at each publisher, consumer and
+    webhook endpoint.
+
+    ``story`` has these states and the message's dead letters. Tracebacks are included only if
+    ``revealed`` is true.
+    """
     lines = [_shown(admin, message, each, revealed=revealed) for each in story.receivers]
     letters = [
         (queue, row, _letter_url(admin, queue, row.message_id)) for queue, row in story.dead_letters

@@ -73,9 +73,8 @@ class TransportConformance:
         """Return a context manager that makes the transport refuse to store retries and dead
         letters.
 
-        Implementing this method is optional.
-
-        It is entered inside a handler. Acknowledgements should keep working if that is possible.
+        The tests enter it inside a handler. Acknowledgements should keep working if that is
+        possible. If you do not implement this method, the tests that need it are skipped.
         """
         raise SkipTest(f"{type(self).__name__} does not implement refusing_writes().")
 
@@ -86,12 +85,11 @@ class TransportConformance:
         raise SkipTest(f"{type(self).__name__} does not implement outage().")
 
     def crash(self, source: Source) -> None:
-        """Make the source behave as if its process had been killed. Implementing this is optional.
+        """Make the source behave as if its process had been killed. By default, this does nothing.
 
-        The test still calls ``close()`` on the source afterwards.
-
-        Implement this method if ``close()`` or ``release()`` removes the evidence of a crash, for
-        example by taking back a started attempt. It may be called inside the handler's transaction.
+        The test still calls ``close()`` on the source afterwards. Implement this method if
+        ``close()`` or ``release()`` removes the evidence of a crash, for example by taking back a
+        started attempt. It may be called inside the handler's transaction.
         """
 
     def consume(self, consumer: Consumer, until: Callable[[], bool]) -> None:
@@ -100,7 +98,7 @@ class TransportConformance:
         The worker finishes its current message before it stops.
 
         Override this method only for a transport that has its own loop instead of a ``Source``. The
-        tests that interfere with the source are then skipped.
+        tests that need direct access to a ``Source`` are then skipped.
         """
         self._source = self.create_source(consumer)
         Worker(self._source, [consumer]).run(_StopWhen(until))

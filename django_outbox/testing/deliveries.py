@@ -25,10 +25,11 @@ _NOT_IN_A_TEST = timedelta(days=30)
 
 
 def only_to(settings: OutboxSettings, aliases: Collection[str]) -> OutboxSettings:
-    """Return a copy of the settings in which routes that use one of ``aliases`` use only that
-    publisher.
+    """Return a copy of the settings in which each route that has a publisher in ``aliases`` keeps
+    only the first such publisher.
 
-    Tests use this to keep the database transport of a route but skip its brokers.
+    Other routes are unchanged. ``Outbox.drain()`` uses this to keep the database transport of a
+    route but skip its brokers.
     """
 
     def narrowed(route: Route) -> Route:
@@ -39,7 +40,11 @@ def only_to(settings: OutboxSettings, aliases: Collection[str]) -> OutboxSetting
 
 
 class DrainedDeliveries:
-    """Runs the due deliveries in the calling thread, and describes each failed attempt in ``failures``."""
+    """Runs the due deliveries of the database transport for ``Outbox.drain()``, in the calling
+    thread.
+
+    For each failed attempt, it appends a line of text to the list ``failures``.
+    """
 
     def __init__(self, failures: list[str]) -> None:
         consumers = [_retrying_after(each, _NOT_IN_A_TEST) for each in all_consumers()]

@@ -196,8 +196,10 @@ class Outbox:
             this mode are not retried.
         :param failing_first: If true, run the consumers, roll back their database changes as if
             they had crashed before the commit, and then deliver the message again.
-        :returns: The messages that were published.
-        :raises AssertionError: If a message was not published and ``allow_failures`` is false.
+        :returns: The messages that were published, except e-mail. Incoming webhooks are left out too
+            if you pass a ``publisher``.
+        :raises AssertionError: If a message was not published or a delivery's handler failed,
+            unless ``allow_failures`` is true.
         """
         __tracebackhide__ = True
         # Query the table first, so that a test without access to this database fails before a relay
@@ -246,7 +248,10 @@ class Outbox:
         return recorder.published
 
     def make_due(self) -> int:
-        """Make all scheduled messages, and all messages and deliveries that wait for a retry, due now.
+        """Make all scheduled messages, and all messages and deliveries that wait for a retry, due
+        now.
+
+        Those that a pause is holding are not changed.
 
         :returns: The number of messages and deliveries that were changed.
         """
@@ -258,7 +263,9 @@ class Outbox:
         )
 
     def clear(self) -> None:
-        """Delete all messages, deliveries and ``MessageKey`` rows, and empty ``locmem.outbox``."""
+        """Delete all messages, deliveries and ``MessageKey`` rows, and empty ``locmem.outbox`` and
+        ``webhooks``.
+        """
         self._rows().delete()
         Delivery.objects.using(outbox_alias()).delete()
         MessageKey.objects.using(outbox_alias()).delete()
@@ -317,7 +324,11 @@ class OutboxTestMixin:
     outbox: ClassVar[Outbox] = Outbox()
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Protect the real outbox if the test runner may not create a database for this class."""
+        """Make ``self.outbox`` refuse to use a real database, unless the class is a Django
+        ``TestCase`` or ``TransactionTestCase``.
+
+        For other classes, the test runner may not create a test database.
+        """
         super().__init_subclass__(**kwargs)
         if type(cls.outbox) in (Outbox, _GuardedOutbox):
             remedy = f"Derive {cls.__name__} from django.test.TestCase or TransactionTestCase."
@@ -365,8 +376,9 @@ class ScriptedPublisher(InProcessPublisher):
 def _publishers_for_documents(recorder: _Recorder, *, is_local: bool) -> dict[str, _Recorder]:
     """Return the publishers that ``drain()`` uses for e-mail and incoming webhooks, by alias.
 
-    E-mail goes to ``django.core.mail.outbox``. Incoming webhooks go to the local consumers, even if
-    the test has passed its own publisher.
+    E-mail goes to ``django.core.mail.outbox``, and incoming webhooks go to the local consumers. If
+    ``is_local`` is true, ``recorder`` already calls those consumers, so only the publishers for
+    e-mail are returned.
     """
     routes = outbox_settings().routes
     wrapped: dict[str, Publisher] = {
@@ -488,7 +500,11 @@ class _Recorder(InProcessPublisher):
 
 
 def _topic_and_versions(named: Any, payload: Any) -> tuple[str, set[int]]:
-    """Return the topic that an assertion is about, and the versions if a class restricts them."""
+    """Return the topic that an assertion is about, and the schema versions that may match.
+
+    ``named`` is a topic or the class of an event type. The versions are those of that class, or of
+    the payload's class. An empty set means any version.
+    """
     is_class = isinstance(named, type)
     topic = topic_of_class(named) if is_class else named
     kind = named if is_class else type(payload)

@@ -41,7 +41,9 @@ class Scenario:
     def __init__(
         self, *, delay: timedelta = timedelta(milliseconds=50), batch: int | None = None
     ) -> None:
-        """Create a consumer with three attempts. ``delay`` is its first retry delay."""
+        """Create a consumer with three attempts. ``delay`` is its first retry delay, and ``batch``
+        its batch size, or None for single messages.
+        """
         name = f"conformance {uuid4().hex[:12]}"
         self.consumer = Consumer(
             name=name,
@@ -59,7 +61,7 @@ class Scenario:
     def message(
         self, script: Callable[[int], object] | None = None, *, aggregate: str = ""
     ) -> Message:
-        """Return a new message for the test to publish.
+        """Return a new message for the test to publish, with ``aggregate`` as its aggregate id.
 
         Each time the handler receives it, the handler calls ``script`` with the number of that
         call, starting at 1. The script can raise an exception to make the handler fail.

@@ -23,14 +23,17 @@ from django_outbox.transports.wire import decode
 class SourceUnavailable(OutboxError):
     """Raised by a ``Source`` if its transport is down or has refused a write.
 
-    The worker waits and then repeats the call.
+    The worker waits and then repeats the call. With ``until_empty``, ``Worker.run()`` raises this
+    error instead of waiting for the outage to end.
 
     The text is logged, so it must not contain a payload or a password.
     """
 
 
 class SourceMisconfigured(ImproperlyConfiguredOutbox):
-    """The source cannot work until somebody fixes its setup. The worker stops with this error."""
+    """Raised by a ``Source`` that cannot receive messages until somebody fixes its setup. The
+    worker stops with this error.
+    """
 
 
 @dataclass(slots=True, eq=False, kw_only=True)  # A frozen class is three times slower to create.
@@ -105,8 +108,8 @@ class Incoming:
     hold_until: datetime | None = None
     """The time until which the worker keeps the message in memory before it handles it, or None.
 
-    Later messages with the same ordering key wait too. This is for transports that cannot delay a
-    message.
+    Later messages with the same ``ordering_key`` wait too. It is ignored for a message without an
+    ``ordering_key``. This is for transports that cannot delay a message.
     """
     was_handled: bool = False
     """False if the message was a duplicate or was skipped, and True if it was processed.
@@ -214,18 +217,20 @@ class Source(ABC):
         return str(item.message.id if item.message else item.headers.get("ce-id", ""))
 
     def is_lost(self, item: Incoming) -> bool:
-        """Return whether the message can no longer be acknowledged, for example after a disconnect.
+        """Return whether a fetched message can no longer be acknowledged, for example after a
+        disconnect.
 
         The worker then drops the message and relies on the transport to redeliver it. If this
-        returns True for a message, it must also do so for the later fetched messages with the same
-        ordering key.
+        returns True for a message, it must also do so for the later fetched messages that must stay
+        in order with it, which have the same ``Incoming.ordering_key``.
         """
         return False
 
     def is_connected(self) -> bool:
-        """Return whether the source is connected.
+        """Return whether the source is connected to its transport. The default is True.
 
-        It is False if the last ``fetch()`` returned while the source was still connecting.
+        Override this to return False if ``fetch()`` can return while the source is still
+        connecting.
         """
         return True
 
@@ -246,7 +251,10 @@ class Source(ABC):
         return True
 
     def flush(self) -> None:  # noqa: B027 - optional
-        """Send the buffered acknowledgements now, because the next handler may kill the process."""
+        """Send any acknowledgements that ``ack()`` has buffered. By default, this does nothing.
+
+        The worker calls this before it handles a message that may crash the process.
+        """
 
     def close(self) -> None:  # noqa: B027 - optional
         """Send the buffered acknowledgements and disconnect."""
@@ -254,16 +262,18 @@ class Source(ABC):
 
 @runtime_checkable
 class Pausable(Protocol):
-    """An optional interface for a ``Source`` that can stop fetching the messages of one ordering
-    key.
+    """An optional interface for a ``Source`` that can stop fetching one group of ordered messages,
+    such as a Kafka partition.
 
-    The worker uses it while a failed message blocks that key, so that later messages do not pile up
-    in memory.
+    The messages of a group have the same ``Incoming.ordering_key``. The worker pauses a group while
+    one of its messages waits in memory, for example for a retry, so that the later ones do not pile
+    up.
     """
 
     def pause(self, key: Hashable) -> None:
-        """Stop fetching messages with this ordering key. It may be called again before
-        ``resume()``.
+        """Stop fetching the group of ordered messages whose ``Incoming.ordering_key`` is ``key``.
+
+        The worker may call this several times for the same key before it calls ``resume()``.
         """
 
     def resume(self, key: Hashable) -> None:
@@ -296,15 +306,16 @@ class SkipsQueues(Protocol):
 class KeptAlive(Protocol):
     """An optional interface for a ``Source`` that must send heartbeats or extend deadlines.
 
-    It lets the source do so while the worker is busy or waiting, and does not call ``fetch()``.
+    The worker calls ``keep_alive()`` during the periods in which it does not call ``fetch()``:
+    between messages, and while it waits.
     """
 
     def keep_alive(self, *, idle: bool) -> None:
         """Send a heartbeat or extend the deadlines of the fetched messages, if it is time to do so.
 
-        The worker calls this between any two messages, so it must be cheap.
-
-        It is also called twice a second, with ``idle=True``, while the worker waits for a database.
+        The worker calls this with ``idle=False`` between any two messages, so it must be cheap. It
+        calls it about twice a second with ``idle=True`` while it waits for the end of an outage or
+        a pause.
         """
 
 
@@ -322,8 +333,8 @@ class Leased(Protocol):
         """
 
     def release(self, items: Sequence[Incoming]) -> None:
-        """Take back fetched messages that the worker will not handle, for example because it is
-        stopping.
+        """Give up the leases on fetched messages that the worker will not handle, for example
+        because it is stopping.
         """
 
 
@@ -336,15 +347,15 @@ class Transactional(Protocol):
     def ack_in_transaction(self, items: Sequence[Incoming], using: str) -> bool:
         """Acknowledge the messages in the handler's transaction on the database ``using``.
 
-        The worker calls this once, just before the commit, with the messages' tenant active. It
-        passes only messages that have exactly one consumer, and does not call it for a consumer
-        with ``mode="seen"``.
+        The worker calls this once per transaction, just before the commit, with the messages'
+        tenant active. It passes only messages that have exactly one consumer, and does not call it
+        for a consumer with ``mode="seen"``.
 
         Return True to commit. Return False to roll the transaction back, for example if another
         worker has taken over a message. A batch is then split until that message is alone.
 
         The commit may still fail, so ``Source.ack()`` is called afterwards in any case. Use
-        ``transaction.on_commit()`` to remember that it has nothing left to do.
+        ``transaction.on_commit()`` to record that ``ack()`` has nothing left to do.
         """
 
 

@@ -81,8 +81,10 @@ class Received:
 
     @property
     def is_ordered(self) -> bool:
-        """Return whether a failure of this message blocks later messages with the same ordering
-        key.
+        """Return whether later messages must wait for this message if it fails.
+
+        That applies to the messages that must stay in order with it, which have the same
+        ``Incoming.ordering_key``.
         """
         return self.item.ordering_key is not None and not self.item.retries_may_reorder
 
@@ -98,6 +100,9 @@ class Received:
     def is_for_batches(self) -> bool:
         """Return whether this message may be passed to a batch consumer together with other
         messages.
+
+        It may not if none of its consumers takes batches, if it may have crashed a worker, or if it
+        is ordered and has several consumers.
         """
         item = self.item
         if not _takes_lists(self.consumers) or item.redelivered or item.crashed:
@@ -166,7 +171,10 @@ class Handlers:
         self.activity = Activity(source.transport or type(source).__name__, self._subscriptions())
         """The counts that the process's heartbeat reports."""
         self.turns: Turns | None = None
-        """Shared with the other threads of the process, unless the source waits for its turns itself."""
+        """Coordinates the handlers of the process's threads, so that one can run alone.
+
+        It is None if there is only one thread, or if the source does this itself.
+        """
 
     def _subscriptions(self) -> Iterator[tuple[str, str]]:
         """Yield the (queue, consumer) pairs of names that this worker reports in its heartbeats.
@@ -184,9 +192,10 @@ class Handlers:
             yield from (("", each.name) for each in self._consumers)
 
     def count(self, item: Incoming, consumer: str, disposition: Disposition) -> None:
-        """Add a message's outcome to the statistics that the heartbeat reports.
+        """Add a message's outcome to the statistics that this process regularly stores for the
+        dashboard.
 
-        ``consumer`` is empty if no consumer received the message.
+        ``consumer`` is the consumer's name, or empty if no consumer received the message.
         """
         queue = self._queue_names.get(item.queue, "")
         if isinstance(disposition, Ack):
@@ -195,9 +204,10 @@ class Handlers:
             self.activity.count(queue, consumer, disposition.cause, disposition.reason)
 
     def read(self, item: Incoming) -> Fetched:
-        """Decode a fetched message, and find the consumers that handle it.
+        """Decode a fetched message, and return a ``Received`` with the consumers that handle it,
+        which may be none.
 
-        Return an ``Undecoded`` if the message is malformed or the source says to skip it.
+        Return an ``Undecoded`` if the message is malformed or ``Source.decode()`` returns None.
         """
         try:
             message = self._source.decode(item)
@@ -215,10 +225,11 @@ class Handlers:
         return Received(item, message, queue.readers(matching) if queue else matching)
 
     def run_alone(self, received: Received) -> list[tuple[Received, Disposition]]:
-        """Run the consumers on one message, and return it with the decision about it.
+        """Run the consumers on one message, and return a list with its (message, disposition) pair.
 
         If the previous attempt crashed its worker, that crash may be counted as a failed attempt
-        instead of calling the handlers again.
+        instead of calling the handlers again. The list is empty if the message can no longer be
+        acknowledged, or if the worker is stopped while it waits for a database.
         """
         item = received.item
         if item.crashed and item.failures >= received.max_attempts:
@@ -242,12 +253,15 @@ class Handlers:
         return self.turns.taking(received.consumers[0].name, alone=alone)
 
     def run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
-        """Run the consumers on the messages, and return a (message, decision) pair for each, in
+        """Run the consumers on the messages, and return (message, disposition) pairs in the same
         order.
 
-        If order matters, the messages after the first failure are left out. If a consumer's
-        database is down, wait for it and try again. The result is empty if the worker is stopped
-        during that wait, or if the source has taken a message back.
+        Messages that can no longer be acknowledged are left out. If order matters, so are the
+        messages after the first one that must be redelivered.
+
+        If a consumer's database is down and ``Source.waits_for_database()`` is True, wait for it
+        and try again. The result is empty if, during that wait, the worker is stopped or the
+        transport takes a message back.
         """
         with self._turn(batch[0], alone=False):
             return self._run(batch)
@@ -330,10 +344,12 @@ class Handlers:
         return before_commit(consumer.name, ack)
 
     def announce(self, received: Received, disposition: GiveUp) -> bool:
-        """Call each consumer's ``on_dead_letter`` hook before the message is dead-lettered.
+        """Call each consumer's ``on_dead_letter`` hook, and return whether the message may now be
+        dead-lettered.
 
-        If a consumer's database is down, wait for it. Return False if the worker is stopped during
-        that wait. The message must then not be dead-lettered yet.
+        If a hook fails because its consumer's database is down, wait for the database if
+        ``Source.waits_for_database()`` is True. Return False only if the worker is stopped during
+        that wait.
         """
         for consumer in received.consumers:
             if hook := consumer.on_dead_letter:
@@ -343,9 +359,11 @@ class Handlers:
         return True
 
     def _call_through_outages(self, call: Callable[[], object], alias: str) -> bool:
-        """Call the function, and call it again after waiting if the database ``alias`` is down.
+        """Call the function, and call it again if it raises a database error.
 
-        Return False if the worker is stopped during the wait.
+        While the database ``alias`` is down, wait between the calls if
+        ``Source.waits_for_database()`` is True. Otherwise, give up silently after the second error.
+        Return False if the worker is stopped during a wait, and True in all other cases.
         """
         errors = 0
         # One error can come from a broken connection. If it recurs on a new one, waiting will not help.
@@ -371,8 +389,8 @@ class Handlers:
             )
 
     def unhandled(self, received: Received) -> Disposition:
-        """Return whether to skip, retry or dead-letter a message that no consumer of this worker
-        handles.
+        """Return the disposition (acknowledge, retry or dead-letter) of a message that no consumer
+        of this worker handles.
         """
         item, message = received.item, received.message
         queue = self._source.queues.get(item.queue)

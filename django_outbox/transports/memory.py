@@ -119,11 +119,15 @@ class InMemorySource(Source):
         return self._fetched.get(item.handle) is not item
 
     def pause(self, key: Hashable) -> None:
-        """Stop fetching messages with this ordering key."""
+        """Stop fetching the group of ordered messages whose ``Incoming.ordering_key`` is ``key``,
+        until ``resume()``.
+        """
         self._paused.add(key)
 
     def resume(self, key: Hashable) -> None:
-        """Undo ``pause()``, and fetch the messages whose ``Incoming.ordering_key`` is ``key`` again."""
+        """Undo ``pause()``, and fetch the group of ordered messages whose ``Incoming.ordering_key``
+        is ``key`` again.
+        """
         self._paused.discard(key)
 
     def close(self) -> None:

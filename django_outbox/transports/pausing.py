@@ -12,8 +12,8 @@ from django_outbox.transports.base import SkipsQueues, Source
 class SourcePauses:
     """Applies an operator's pauses to one worker.
 
-    It tells the worker's source which queues to skip, and tells the worker when it must stop
-    fetching altogether.
+    It tells the ``Source`` from which the worker fetches messages which queues to skip, and tells
+    the worker when it must stop fetching altogether.
     """
 
     def __init__(self, source: Source, consumers: Sequence[Consumer]) -> None:
@@ -28,7 +28,13 @@ class SourcePauses:
         self._watch.forget()
 
     def stop_worker(self) -> bool:
-        """Apply the current pauses, and return whether the worker must neither fetch nor handle anything."""
+        """Tell the ``Source`` to skip the paused queues, and return whether the worker must wait
+        instead of fetching or handling messages.
+
+        A queue also counts as paused if one of its consumers is. The result is True if all queues
+        are paused, or if any is and the source cannot skip queues. It is always False for a source
+        with ``obeys_pauses``.
+        """
         if self._source.obeys_pauses:
             return False
         paused = self._watch.current_or_last()
@@ -44,7 +50,10 @@ class SourcePauses:
         return self._stops_worker
 
     def _queues(self, paused: Paused) -> frozenset[str]:
-        """Return the source's queues that are paused or have a paused consumer."""
+        """Return the names of the source's queues that are paused or have a paused consumer.
+
+        A source without ``queues`` counts as one queue with the source's name.
+        """
         stopped = [each for each in self._consumers if each.name in paused.consumers]
         if not self._source.queues:
             return frozenset({self._source.name} if stopped else ())

@@ -1,4 +1,6 @@
-"""Let one handler run while no other handler of the process does, so that a crash has only one suspect."""
+"""Let a handler run while no other handler of the process does, so that a crash can be blamed on
+its message.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,8 @@ class _Turn(NamedTuple):
 
 
 class Turns:
-    """Decides when each worker thread of a process may call a handler.
+    """Decides when each worker thread of a process may call a handler. That permission is called a
+    *turn*.
 
     Normally a thread never waits. But a crash interrupts the handlers of all threads, so an attempt
     after which a crash would dead-letter the message must run alone. A handler that has exceeded
@@ -40,7 +43,12 @@ class Turns:
         """The names whose handlers have been slow while a thread was waiting to run alone."""
 
     def begin(self, name: str, *, alone: bool) -> None:
-        """End this thread's previous turn, and wait until it may call a handler of the consumer ``name``."""
+        """Wait until this thread may call a handler of the consumer ``name``, and record it as
+        running one.
+
+        With ``alone``, wait until no other thread is running a handler, and make the others wait
+        until ``end()``. An earlier ``begin()`` of this thread is ended first.
+        """
         with self._changed:
             self.end()
             self._waiting += alone
@@ -54,14 +62,22 @@ class Turns:
             self._running[threading.get_ident()] = _Turn(name, monotonic(), alone)
 
     def end(self) -> None:
-        """End this thread's turn, if it has one."""
+        """Record that this thread is no longer running a handler, and wake the threads that wait
+        for that.
+
+        Do nothing if the thread has not called ``begin()``.
+        """
         with self._changed:
             if self._running.pop(threading.get_ident(), None):
                 self._changed.notify_all()
 
     @contextmanager
     def taking(self, name: str, *, alone: bool) -> Iterator[None]:
-        """Wait for a turn, and end it after the block."""
+        """Wait until this thread may call a handler of the consumer ``name``, and record it as
+        running one during the block.
+
+        With ``alone``, no other thread of the process starts a handler during the block.
+        """
         self.begin(name, alone=alone)
         try:
             yield

@@ -1,7 +1,9 @@
 """Track the messages that a worker has to keep in memory.
 
-These are failed messages that wait for a retry, the later messages with the same ordering key, and
-messages that the source could not acknowledge, retry or dead-letter because it was down.
+These are failed messages that wait for a retry, the later messages that must stay in order with
+them, and messages that could not be acknowledged, retried or dead-lettered because the transport
+was down. Messages must stay in order if they have the same *ordering key*,
+``Incoming.ordering_key``.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ Action: TypeAlias = Callable[[], object]
 class Blocked:
     """A message that waits in the worker's memory, and the later messages that it blocks.
 
-    ``first`` is the waiting message. ``behind`` has the later messages with the same ordering key.
+    ``first`` is the waiting message. ``behind`` has the later messages that must stay in order with
+    it, because they have the same ``Incoming.ordering_key``.
     """
 
     first: Incoming
@@ -76,7 +79,11 @@ class Waiting:
         self._interrupted: dict[tuple[str, UUID], tuple[float, int]] = {}
 
     def block(self, blocked: Blocked) -> None:
-        """Make later messages with the same ordering key wait behind ``blocked.first``."""
+        """Keep the message ``blocked.first`` in memory, and make the later messages that must stay
+        in order with it wait.
+
+        If the ``Source`` is ``Pausable``, it also stops fetching those messages.
+        """
         self.blocked[blocked.first.ordering_key] = blocked
         if self._pausable:
             self._pausable.pause(blocked.first.ordering_key)
@@ -92,28 +99,38 @@ class Waiting:
             self._pausable.resume(key)
 
     def blocking(self, item: Incoming) -> Blocked | None:
-        """Return the ``Blocked`` entry behind which this message must wait, or None if it can be
+        """Return the entry of the waiting message that blocks ``item``, or None if ``item`` can be
         handled.
+
+        A message blocks the later ones of its ordered group, which have the same
+        ``Incoming.ordering_key``.
         """
         return self.blocked.get(item.ordering_key) if self.blocked else None
 
     def due_keys(self) -> list[Hashable]:
-        """Return the ordering keys whose first message has waited long enough."""
+        """Return the keys in ``self.blocked`` whose message has reached the end of its wait, such
+        as a retry delay.
+
+        Each key identifies a group of messages that must be handled in order.
+        """
         now = monotonic()
         return [key for key, blocked in self.blocked.items() if blocked.until <= now]
 
     def seconds_until_due(self) -> float:
-        """Return the seconds until a waiting message needs attention, or infinity if none is
-        waiting.
+        """Return the seconds until the next message in memory is due, or a failed acknowledgement
+        should be repeated.
+
+        Return 0 if that time has passed, and infinity if nothing is waiting.
         """
         due = min((each.until for each in self.blocked.values()), default=inf)
         return max(min(due, self._held_until if self.held else inf) - monotonic(), 0.0)
 
     def forget_lost(self) -> None:
-        """Drop the waiting messages that the source has taken back, and unblock their ordering
-        keys.
+        """Drop the waiting messages that can no longer be acknowledged, for example after a
+        disconnect, and the later messages that they block.
 
-        The source redelivers them. Their remaining retry delay is remembered for that time.
+        The transport redelivers them. If a dropped message was waiting for a retry, its due time
+        and attempt number are remembered for its redelivery.
         """
         for key, blocked in list(self.blocked.items()):
             if blocked.is_settled or not self._source.is_lost(blocked.first):
@@ -128,7 +145,9 @@ class Waiting:
                 self._interrupted[again.identity] = until, again.message.attempt
 
     def was_interrupted(self, received: Received) -> bool:
-        """Return whether this is the redelivery of a message whose retry delay was interrupted."""
+        """Return whether this message was redelivered while an earlier copy of it was waiting in
+        memory for a retry.
+        """
         return bool(self._interrupted) and received.identity in self._interrupted
 
     def interrupted_wait(self, received: Received) -> tuple[float, int] | None:
@@ -140,10 +159,10 @@ class Waiting:
         return self._interrupted.pop(received.identity, None) if self._interrupted else None
 
     def settle(self, item: Incoming, call: Action) -> None:
-        """Run ``call``, which acknowledges, retries or dead-letters the message at the source.
+        """Run ``call``, which acknowledges, retries or dead-letters the message at its ``Source``.
 
-        If the source is down, keep the call to repeat it later, and block the later messages with
-        the same ordering key.
+        If it raises ``SourceUnavailable``, keep the call for ``settle_held()`` to repeat, and block
+        the later messages that must stay in order with this one.
         """
         if not self._try(item, call) and item.ordering_key is not None:
             self.block(Blocked(item, inf))

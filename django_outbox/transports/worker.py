@@ -57,9 +57,10 @@ class _NeverStop:
 
 
 class Worker:
-    """Runs consumers on the messages of one source, in the calling thread.
+    """Fetches messages from one ``Source`` and runs consumers on them, in the calling thread.
 
-    A message is acknowledged only after its handler's transaction has been committed.
+    A message that a handler has processed is acknowledged only after, or together with, the commit
+    of the handler's transaction.
     """
 
     def __init__(
@@ -110,10 +111,12 @@ class Worker:
 
         :param stop: When it is set, the worker finishes and settles the current message and returns.
         :param max_messages: Return after this many messages. Failed attempts and duplicates count.
-        :param until_empty: Return when no message is due. Retries that are not due yet are left for later.
+        :param until_empty: Return when no message is due, or when a pause stops the worker. Retries
+            that are not due yet are left for later.
         :returns: The number of messages, counted as for ``max_messages``.
         :raises SourceMisconfigured: The source cannot work.
-        :raises SourceUnavailable: Only with ``until_empty``, which does not wait for the end of an outage.
+        :raises SourceUnavailable: The transport or a consumer's database is down. It is raised only
+            with ``until_empty``. Otherwise the worker waits for the end of the outage.
         """
         self._stop, self._until_empty = stop or _NeverStop(), until_empty
         self._count, self._max_messages = 0, inf if max_messages is None else max_messages
@@ -231,10 +234,10 @@ class Worker:
             waiting.resume(key)
 
     def _handle(self, fetched: Iterable[Fetched], *, catch_up: bool = False) -> None:
-        """Run the consumers on the fetched messages, and report each outcome to the source.
+        """Run the consumers on the fetched messages, and report each outcome to the ``Source``.
 
-        A message waits in memory instead if an earlier message with the same ordering key is
-        waiting.
+        A message waits in memory instead if it must stay in order with an earlier message that is
+        waiting. With ``catch_up``, messages in memory that become due meanwhile are handled too.
         """
         left = deque(fetched)
         batch: list[Received] = []
@@ -264,8 +267,11 @@ class Worker:
                 self._catch_up()
 
     def _batched_by(self, fetched: Fetched) -> tuple[Consumer, ...]:
-        """Return the consumers that would receive this message in a batch, or ``()`` to handle it
-        alone.
+        """Return the consumers of the batch that this message can join, or ``()`` if it must be
+        handled alone.
+
+        They are the message's own consumers if it is ordered, and otherwise all consumers of the
+        worker.
         """
         if isinstance(fetched, Undecoded) or not fetched.is_for_batches:
             return ()
@@ -300,7 +306,10 @@ class Worker:
         return blocked is not None
 
     def _defer(self, received: Received) -> bool:
-        """Make the message wait if it is not due yet, and return whether it has to wait."""
+        """Delay the message if it is not due yet, and return whether it was delayed.
+
+        It either waits in memory or is given back with ``Source.retry()``.
+        """
         item = received.item
         if interrupted := self._waiting.interrupted_wait(received):
             until, attempt = interrupted
@@ -339,10 +348,11 @@ class Worker:
     def _patiently(
         self, run: Callable[[T], list[tuple[Received, Disposition]]], work: T
     ) -> list[tuple[Received, Disposition]]:
-        """Return ``run(work)``, and repeat the call after a wait whenever the source is down.
+        """Return ``run(work)``, and repeat the call after a wait whenever it raises
+        ``SourceUnavailable``.
 
         Skipping the messages instead would break their order. Return an empty list if the worker is
-        stopped.
+        stopped. With ``until_empty``, the error propagates instead.
         """
         outages = 0
         while not self._stop.is_set:
@@ -421,7 +431,11 @@ class Worker:
         self._sleep(delay)
 
     def _wait_for_database(self, alias: str) -> bool:
-        """Wait until the database answers. Return False if the worker is stopped first."""
+        """Wait until the database answers and return True, or return False if the worker is stopped
+        first.
+
+        With ``until_empty``, raise ``SourceUnavailable`` instead of waiting.
+        """
         if self._until_empty:
             raise SourceUnavailable(f"The database {alias!r} is unreachable.")
         failures = 0
@@ -445,9 +459,10 @@ class Worker:
                 return True
 
     def _sleep(self, seconds: float) -> bool:
-        """Sleep for ``seconds`` while the source keeps sending heartbeats.
+        """Sleep for ``seconds`` or until the worker is asked to stop, and return whether it was
+        asked.
 
-        Return whether the worker has been asked to stop.
+        Meanwhile, ``on_turn`` and the source's ``keep_alive()`` are called regularly.
         """
         until = monotonic() + seconds
         while True:
@@ -460,7 +475,11 @@ class Worker:
 
 
 def share_process(workers: Sequence[Worker]) -> None:
-    """Prepare workers for running in the threads of one process, where a crash interrupts them all."""
+    """Prepare workers for running in the threads of one process, where a crash interrupts them all.
+
+    If a crash would dead-letter a redelivered message, its handler then runs while the other
+    workers wait.
+    """
     turns = Turns() if len(workers) > 1 else None
     for worker in workers:
         worker._handlers.turns = turns
