@@ -32,10 +32,11 @@ class Report:
 def audited(
     action: str, selection: str, request: HttpRequest | None = None, *, dry_run: bool = False
 ) -> Iterator[Report]:
-    """Run the block as an audited action, and yield a ``Report`` for it to fill in.
+    """Run the block as an audited action, and yield a ``Report`` in which it sets its counts.
 
-    This sends ``action_starting``, except in a dry run. ``request`` is the admin request, or None
-    for a management command.
+    This sends the signal ``action_starting``, except in a dry run. ``action`` is a name such as
+    ``"keys.destroy"``, and ``selection`` describes what the action applies to. ``request`` is the
+    admin request, or None for a management command.
     """
     report = Report(action, selection)
     with ExitStack() as stack:

@@ -87,7 +87,7 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
                         altered[f"added_{option}"].append(each)
 
     def generate_removed_fields(self) -> None:
-        """Generate ``RemoveField`` operations, also for blind indexes whose source field changed.
+        """Generate ``RemoveField`` operations, also for blind indexes that now index another field.
 
         Django cannot alter such an index, so it is removed and then added again.
         """

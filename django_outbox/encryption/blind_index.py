@@ -115,12 +115,18 @@ class BlindIndexField(models.GeneratedField):
         return super().generated_sql(connection)
 
     def tag(self, text: str, using: str) -> str:
-        """Return the blind index tag to store for a plaintext value in the database ``using``."""
+        """Return the blind index tag (a keyed hash) to store for a plaintext value.
+
+        The index key is verified against its fingerprint in the database ``using``.
+        """
         __traceback_hide__ = True
         return tag_of(text, context=self._context, normalisers=self.normalisers, using=using)
 
     def tags(self, text: str, using: str) -> list[str]:
-        """Return the tags to search for to find this value, one for each active index key."""
+        """Return the blind index tags (keyed hashes) to search for to find a plaintext value.
+
+        The first tag is for the primary index key, and there is one more for each retired key.
+        """
         __traceback_hide__ = True
         return tags_of(text, context=self._context, normalisers=self.normalisers, using=using)
 
@@ -247,7 +253,8 @@ class BlindExact(Lookup):
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
         """Return the encrypted field, the blind index tags and the plaintext values to search for.
 
-        The plaintext values find rows that have not been encrypted yet.
+        The plaintext values find rows that have not been encrypted yet. That list is empty unless
+        the field is in ``ALLOW_PLAINTEXT``.
         """
         __traceback_hide__ = True
         column = self.lhs

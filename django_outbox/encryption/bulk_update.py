@@ -20,10 +20,11 @@ Item = TypeVar("Item")
 
 
 class Change(NamedTuple):
-    """An update of one row: its primary key, and the new value of each field.
+    """An update of one row: its primary key, and the new value of each field to update.
 
-    ``old`` is the text that was read from the first field. If the column has changed since then,
-    the row is not updated. Pass None to skip this comparison if the row is locked.
+    ``old`` is the stored text that was read from the first of those fields. If that column has
+    changed since then, the row is not updated. None skips this comparison, which is safe if the row
+    is locked.
     """
 
     pk: Any
@@ -49,7 +50,10 @@ def in_statements(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iter
 
 
 def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) -> int:
-    """Update these fields in the given rows, and return the number of rows written."""
+    """Write the new values of ``fields`` from each change, and return the number of rows updated.
+
+    A row is skipped if it no longer exists, or if it no longer has the change's ``old`` text.
+    """
     __traceback_hide__ = True  # The old values may be plaintext.
     connection = connections[using]
     if connection.vendor == "mongodb":

@@ -138,10 +138,10 @@ def _is_open_to_all(provider: FileKeys) -> bool:
 
 
 def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
-    """Load a keyring, and return a check message for each of its problems.
+    """Load a keyring, and return a list with a check message for its first problem.
 
-    If it has none, the keyring is appended to ``rings``, so that later keyrings can be compared
-    with it.
+    If it has no problem, the list is empty and the keyring is appended to ``rings``, so that later
+    keyrings can be compared with it.
     """
     try:
         ring = conf.load_keyring(name)
@@ -279,7 +279,7 @@ def _compares_tokens(field: EncryptedField, option: str) -> CheckMessage:
 
 
 def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]]:
-    """Yield a (description, fields) pair for each model option that needs plaintext values.
+    """Yield (description, field names or expressions) for each model option that compares values.
 
     Examples are ``Meta.ordering``, indexes and constraints. They do not work on encrypted fields.
     """
@@ -303,7 +303,7 @@ def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]
 
 
 def _compared(condition: Any) -> Iterator[str]:
-    """Yield the lookup paths in a ``Q`` object that compare a value, so all except ``isnull``."""
+    """Yield the lookup paths in a ``Q`` object, except ``isnull``, which compares no value."""
     for child in condition.children if isinstance(condition, Q) else ():
         if isinstance(child, Q):
             yield from _compared(child)
@@ -460,7 +460,7 @@ def _check_contexts() -> Iterator[CheckMessage]:
 def check_stored(
     app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Check that each encrypted field can still decrypt and find its stored values.
+    """Check on a sample of stored values that each encrypted field can decrypt and find them.
 
     Decryption fails if the field's context (the column name that its values were encrypted for) has
     changed, for example after a rename. Lookups miss rows if the blind index's normalisers (the
@@ -531,9 +531,10 @@ def _field_in(state: Any, field: Any) -> Any:
 
 
 def _field_before_move(applied: Any, planned: Any, field: Any) -> Any:
-    """Return the field's old definition if a pending migration moves its model between apps.
+    """Return the field's old definition if a pending migration moves its model to another app.
 
-    The model's table may not have been renamed yet.
+    Otherwise return None. ``applied`` and ``planned`` are the migration states before and after the
+    pending migrations.
     """
     if applied is None or _field_in(applied, field) is not None:
         return None

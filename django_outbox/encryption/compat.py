@@ -34,7 +34,7 @@ _applied: set[tuple[type, str, str]] = set()
 def wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
     """Patch a method of a class so that it calls ``wrapper(original, self, ...)`` instead.
 
-    Applying the same patch again does nothing.
+    Do nothing if the method is already patched with a wrapper from the same module.
     """
     if (owner, name, wrapper.__module__) in _applied:
         return

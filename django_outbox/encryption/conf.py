@@ -104,12 +104,16 @@ def settings_problems() -> list[tuple[str, str]]:
 
 
 def keyring(name: str = DEFAULT) -> Keyring:
-    """Return a keyring, loading it on first use and reloading it periodically.
+    """Return a keyring, loading it on first use.
+
+    If the key provider supports it, the keyring is reloaded every ``RELOAD_INTERVAL`` seconds while
+    it is in use. A reload that fails is logged, and the old keys stay in use.
 
     :param name: ``"default"`` for the encryption keys, ``"index"`` for the blind index keys, or
         ``"subjects"`` for the keys that encrypt the per-person keys.
     :returns: The keyring that this process currently uses.
-    :raises KeyringError: If the keyring is not configured, is invalid, or cannot be loaded.
+    :raises KeyringError: On first use, if the keyring is not configured, is invalid, or cannot be
+        loaded.
     :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
     """
     loaded = _rings.get(name)
@@ -127,11 +131,14 @@ def keyring_if_configured() -> Keyring | None:
 
 
 def topic_keys(topic: str, kid: str | None = None) -> tuple[Key, ...]:
-    """Return the keys that another service exported for this topic.
+    """Return the keys that another service exported for this topic, as set in ``TOPIC_KEYS``.
 
     The result is empty if no key is configured, or if its environment variable or file does not
-    exist. Raise ``KeyringError`` if the keys are invalid or their provider is unreachable. If
-    ``kid`` is given and no key has that id, the keys are reloaded first.
+    exist. Raise ``KeyringError`` if the keys have not been loaded yet and are invalid or their
+    provider is unreachable.
+
+    If ``kid`` is given and no key has that id, try to reload the keys first, and raise
+    ``KeyringError`` if the provider is unreachable. All keys are returned, not only that one.
     """
     loaded = _topic_keys.get(topic)
     if loaded is None:
@@ -312,7 +319,10 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
 def _contexts(
     settings: Mapping[str, Any], setting: str, problems: list[tuple[str, str]]
 ) -> frozenset[str]:
-    """Return the column names (usually ``app.model.field``) in a setting, in lower case."""
+    """Return the column names (usually ``app.model.field``) in a setting, in lower case.
+
+    If the setting is not a collection, append that to ``problems`` and return an empty set.
+    """
     contexts = settings.get(setting, ())
     if isinstance(contexts, str) or not isinstance(contexts, Collection):
         problem = f'OUTBOX_ENCRYPTION["{setting}"] must be a list of fields.'

@@ -144,7 +144,11 @@ class ContextCipher:
         return token if tag is None else f"{tag}{BAR}{token}"
 
     def open(self, body: bytes, tag: str | None) -> bytes:
-        """Decrypt and return the plaintext. Raise ``InvalidTag`` or ``ValueError`` on failure."""
+        """Decrypt ``body``, which is the nonce followed by the ciphertext, and return the result.
+
+        ``tag`` is the blind index tag that was stored with the value, if any. Raise ``InvalidTag``
+        or ``ValueError`` if decryption fails.
+        """
         data = self._bare_data if tag is None else self._data(tag)
         return self._aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)
 
@@ -170,7 +174,8 @@ def seal(
 ) -> str:
     """Encrypt a value for the column named ``context``, and return the text to store.
 
-    Pass ``nonce`` only to reproduce test vectors, because a nonce must never be reused.
+    ``tag`` is the value's blind index tag, which is stored in front of the ciphertext. Pass
+    ``nonce`` only to reproduce test vectors, because a nonce must never be reused.
     """
     __traceback_hide__ = True
     if nonce is None:

@@ -169,7 +169,8 @@ def _may_quote_values(error: BaseException | None) -> bool:
 def _masked_text(text: str, names: set[str], *, is_integrity: bool, quotes_values: bool) -> str:
     """Return a database error's text with the row values in it masked.
 
-    Quoted words are kept if they are in ``names``, the words of the SQL statement.
+    Quoted words are kept if they are in ``names``, the words of the SQL statement. Sections of a
+    PostgreSQL error that may quote values, such as ``CONTEXT``, are removed.
     """
     message, *sections = _SECTION.split(text)
     if is_integrity:
@@ -202,7 +203,10 @@ def mask_field_value(error: Exception) -> None:
 
 
 def _mask_statement(record: logging.LogRecord) -> bool:
-    """Mask the values in a record of Django's SQL log if they may be personal data."""
+    """Mask the values in a record of Django's SQL log if they may be personal data.
+
+    This is a logging filter. It always returns True, so no record is dropped.
+    """
     sql = str(getattr(record, "sql", None))
     # A failed statement is logged without its SQL, but with its parameters.
     is_personal = sql == "None" or _is_personal(sql)

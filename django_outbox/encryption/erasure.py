@@ -129,7 +129,8 @@ def begin_anew(subject: SubjectLike) -> bool:
     Their old values stay erased.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
-    :returns: True if the person was erased, and False if there was nothing to do.
+    :returns: True if the person got a new key. False if the person is unknown or is not erased, in
+        which case nothing changes.
     """
     subject, using = Subject.of(subject), subject_keys.keys_alias()
     subject_keys.refuse_database(using)
@@ -305,8 +306,9 @@ def export_subject(subject: SubjectLike) -> dict[str, Any]:
     """Return a person's rows and stored messages in plaintext, ready to be written as JSON.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
-    :returns: A dict with the keys ``subject``, ``tenant``, ``exported_at``, ``erased``, ``data``
-        (lists of records by the name of their model) and ``not_searched``.
+    :returns: A dict with the keys ``subject``, ``tenant``, ``exported_at``, ``erased`` (whether the
+        person is erased), ``data`` (lists of records by the name of their model) and
+        ``not_searched`` (the names of the stores that the export does not cover).
     :raises InvalidSubject: If no field or event type names this kind of subject.
     :raises EncryptionError: If a value cannot be decrypted.
     """

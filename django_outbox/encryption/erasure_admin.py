@@ -79,7 +79,11 @@ class EraseMixin:
     def erase_persons(
         self: Any, request: HttpRequest, queryset: QuerySet[Any]
     ) -> HttpResponse | None:
-        """Show what would be erased, or erase it if the user has confirmed."""
+        """Erase the persons whom the selected rows belong to, after asking for confirmation.
+
+        Return the confirmation page or, once the user has confirmed, the result page. If too many
+        rows are selected or the erasure is refused, show an error message and return None.
+        """
         kind, name = self._subject()
         ids = dict(queryset.values_list("pk", name)[: MOST + 1])
         if len(ids) > MOST:

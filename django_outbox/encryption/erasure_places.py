@@ -13,7 +13,8 @@ from django_outbox.encryption.subjects import Subject
 class Person:
     """The identity and key ids of the person whose data is being erased or exported.
 
-    It is passed to the methods of each ``Place``, which run with the person's tenant active.
+    It is passed to ``erase()`` and ``export()`` of each store of personal data (``Place``). Those
+    methods run with the person's tenant active.
     """
 
     subject: Subject

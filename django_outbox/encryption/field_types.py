@@ -50,7 +50,10 @@ class _Textual(EncryptedField):
 
 
 class EncryptedTextField(_Textual, models.TextField):
-    """An encrypted ``TextField``. If ``max_length`` is given, it limits the plaintext's length."""
+    """An encrypted ``TextField``.
+
+    If ``max_length`` is given, validation checks it against the plaintext. ``save()`` does not.
+    """
 
     description = _("Encrypted text")
 
@@ -61,7 +64,11 @@ class EncryptedTextField(_Textual, models.TextField):
 
 
 class EncryptedCharField(_Textual, models.CharField):
-    """An encrypted ``CharField``. ``max_length`` applies to the plaintext, not to the column."""
+    """An encrypted ``CharField``.
+
+    Validation checks ``max_length`` against the plaintext. The column has no length limit, so
+    ``save()`` does not enforce it.
+    """
 
     description = _("Encrypted string")
 
@@ -304,7 +311,7 @@ class EncryptedBinaryField(EncryptedField):
         raise ValueError
 
     def to_python(self, value: Any) -> Any:
-        """Convert base64 text, as serialisers write it, to bytes."""
+        """Convert base64 text, as serialisers write it, to bytes. Other types stay unchanged."""
         __traceback_hide__ = True
         value = super().to_python(value)
         if not isinstance(value, str) or (value == MASK and has_mask(value)):

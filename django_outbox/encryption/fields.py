@@ -1,11 +1,12 @@
 """The base class of the encrypted model fields.
 
-Values are encrypted only in ``get_db_prep_value()`` and decrypted only in ``from_db_value()``,
-never in ``to_python()``, forms or serialisers. None is stored as NULL. Every other value is
-encrypted, even if it already looks like ciphertext.
+Values are encrypted when Django prepares them for the database, and decrypted in
+``from_db_value()``. ``to_python()``, forms and serialisers do neither. None is stored as NULL. A
+string is encrypted even if it already looks like ciphertext, unless it is deserialised inside a
+``stored_values()`` block.
 
-Every function here that handles plaintext sets ``__traceback_hide__``, so that Django's exception
-pages do not show its variables.
+Functions here that handle plaintext set ``__traceback_hide__``, so that Django's exception pages do
+not show their variables.
 """
 
 from __future__ import annotations
@@ -151,8 +152,8 @@ class EncryptedField(models.Field):
     ) -> None:
         """Attach the field to a model, and set ``context`` to ``app.model.field`` if not given.
 
-        The context is the column name that values are encrypted for. Each subclass of an abstract
-        model gets its own context.
+        The context is the column name that values are encrypted for. By default, each subclass of
+        an abstract model gets its own context.
         """
         copied_from = getattr(self, "model", None)
         if copied_from is not None and not copied_from._meta.abstract:
@@ -205,9 +206,13 @@ class EncryptedField(models.Field):
     def read_plaintext(self, raw: str) -> Any:
         """Convert column text that this package has not encrypted yet to a Python value.
 
-        The text is plaintext, or a value that a decryptor in ``previously`` can decrypt. Raise
-        ``PlaintextFound`` if it looks like other ciphertext, unless the column is listed in
-        ``ALLOW_FOREIGN_TOKENS``.
+        The text is plaintext, or another library's ciphertext that a decryptor in the field's
+        ``previously`` option can decrypt.
+
+        :raises DecryptionFailed: If the field has decryptors and none can decrypt the text, unless
+            the text is plaintext in a column that ``ALLOW_PLAINTEXT`` lists.
+        :raises PlaintextFound: If the field has no decryptors and the text looks like another
+            library's ciphertext, unless ``ALLOW_FOREIGN_TOKENS`` lists the column.
         """
         __traceback_hide__ = True
         if (text := decrypt_with(self.previously, raw, self)) is not None:
@@ -232,7 +237,7 @@ class EncryptedField(models.Field):
     def _is_of_other_library(self, raw: str) -> bool:
         """Return whether the stored text is another library's ciphertext that awaits conversion.
 
-        This is only tested if the field has ``previously`` or is listed in ``ALLOW_PLAINTEXT``.
+        Always return False unless the field has ``previously`` or is listed in ``ALLOW_PLAINTEXT``.
         """
         __traceback_hide__ = True
         if not (self.previously or allows_plaintext(self.seal_context)):
@@ -278,7 +283,11 @@ class EncryptedField(models.Field):
     # Writing to the database.
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
-        """Encrypt the value. None and query expressions are returned unchanged."""
+        """Encrypt the value with the default keyring, and return the text to store.
+
+        None and query expressions are returned unchanged. Ciphertext in a ``StoredValue`` is not
+        encrypted again, and an ``Erased`` from a model field becomes the marker for erased values.
+        """
         __traceback_hide__ = True
         if value is None or hasattr(value, "resolve_expression"):
             return value
@@ -316,7 +325,12 @@ class EncryptedField(models.Field):
         return self.get_db_prep_value(value, connection)
 
     def _for_subject(self, value: Any, owner: models.Model | None, connection: Any) -> Any:
-        """Encrypt the value with the key of the person who owns the model instance ``owner``."""
+        """Encrypt the value with the key of the person whose id is in the instance ``owner``.
+
+        Raise ``InvalidSubject`` if there is no such id, unless the value is empty or the field's
+        default. Raise ``SubjectErased`` if the person is erased, unless the value is empty or is
+        for a history table.
+        """
         __traceback_hide__ = True
         using = connection.alias
         subject = None if owner is None else subject_fields.subject_of(self, owner)
@@ -358,11 +372,13 @@ class EncryptedField(models.Field):
         return f"the value is encrypted with a person's key, so {name!r} must be set before saving."
 
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
-        """Return the value to save.
+        """Return the value to save, paired with its instance if ``get_db_prep_save()`` needs that.
 
-        A unique blind index can miss a duplicate while index keys rotate or the column still holds
-        plaintext. The value is then wrapped in ``Unsaved``, so that ``get_db_prep_save()`` checks
-        for duplicates first.
+        The value is wrapped in ``Unsaved`` if duplicates must be checked in Python, because a
+        unique blind index can miss them while index keys rotate or the column still holds
+        plaintext. It is wrapped in ``Owned`` if a person's own key must encrypt it.
+
+        Raise ``ValidationError`` if the value may have been computed from an unreadable one.
         """
         __traceback_hide__ = True
         self._forget_tag(model_instance)
@@ -389,7 +405,11 @@ class EncryptedField(models.Field):
         return self.plaintext_of(value).decode()
 
     def plaintext_of(self, value: Any) -> bytes:
-        """Return the bytes to encrypt for this value."""
+        """Return the bytes to encrypt for this value.
+
+        Raise ``TypeError`` or ``ValueError`` if the value is invalid, and ``SubjectErased`` if it
+        is the marker ``Erased``.
+        """
         __traceback_hide__ = True
         if isinstance(value, Erased):
             raise SubjectErased(
@@ -459,10 +479,11 @@ class EncryptedField(models.Field):
     # Reading from the database.
 
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
-        """Decrypt a value that was read from the database.
+        """Decrypt a value that was read from the database. An erased value becomes ``Erased``.
 
         If decryption fails, the ``ON_ERROR`` setting decides whether to raise the error or to
-        return an ``Undecryptable`` placeholder.
+        return an ``Undecryptable`` placeholder. A keyring that cannot be loaded always raises.
+        Inside a ``stored_values()`` block, ciphertext is returned as a ``StoredValue`` instead.
         """
         if value is None:
             return None
@@ -494,8 +515,8 @@ class EncryptedField(models.Field):
     def _unopened(self, raw: str) -> Any:
         """Return the stored text without decrypting it, wrapped in a ``StoredValue``.
 
-        Text that is not encrypted yet is converted to its Python value instead, because a dump must
-        not depend on how one database formats that value.
+        Plaintext in a column that ``ALLOW_PLAINTEXT`` lists is converted to its Python value
+        instead, because a dump must not depend on how one database formats that value.
         """
         __traceback_hide__ = True
         if allows_plaintext(self.seal_context) and not (
@@ -623,7 +644,11 @@ class EncryptedField(models.Field):
         return masking(super().formfield(**kwargs))
 
     def save_form_data(self, instance: models.Model, data: Any) -> None:
-        """Assign a form's value, unless it is the ``••••••`` shown for an unreadable value."""
+        """Assign a form's value, unless the current value is unreadable and was left unchanged.
+
+        It counts as unchanged if the form sent back the mask ``••••••``. For a field with choices
+        or of a type other than text, an empty value or a boolean counts as unchanged too.
+        """
         __traceback_hide__ = True
         if isinstance(instance.__dict__.get(self.attname), Undecryptable):
             # Only a text input sends the mask back. Other widgets, in form fields that the project

@@ -82,8 +82,9 @@ def verify_for_writing(ring: Keyring, using: str) -> Key:
 
 
 def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
-    """Return the keys for a blind index lookup, after verifying them against their fingerprints.
+    """Return the primary and retired keys, with which a blind index lookup searches.
 
+    Raise ``WrongKey`` if one of them differs from its fingerprint in the database ``using``.
     Without this check, a wrong index key would make every search silently return no rows.
     """
     now = time.monotonic()
@@ -101,7 +102,11 @@ def known_fingerprints(using: str) -> dict[tuple[str, str], KeyFingerprint]:
 
 
 def key_mismatch(row: KeyFingerprint, key: Key, ring: Keyring) -> EncryptionError | None:
-    """Return an error if the key conflicts with its recorded fingerprint, or else None."""
+    """Return an error if the key conflicts with its recorded fingerprint ``row``, or else None.
+
+    The error is ``WrongKey`` if another key was recorded under this id. It is ``KeyDestroyed`` if
+    the key is recorded as destroyed but the keyring still has it.
+    """
     if row.fingerprint != key.fingerprint:
         return WrongKey(
             "differs from the key that was first used with this id on"
@@ -132,7 +137,10 @@ def key_mismatch(row: KeyFingerprint, key: Key, ring: Keyring) -> EncryptionErro
 def key_problem(
     ring: Keyring, kid: str, known: Mapping[tuple[str, str], KeyFingerprint]
 ) -> EncryptionError | None:
-    """Return the error that prevents decrypting or searching with this key id, or None."""
+    """Return the error that prevents decrypting or searching with this key id, or None.
+
+    ``known`` holds the recorded fingerprints, as ``known_fingerprints()`` returns them.
+    """
     try:
         key = ring.opening(kid)
     except EncryptionError as error:
@@ -144,11 +152,11 @@ def key_problem(
 
 
 def keys_are_missing(rings: Iterable[Keyring], using: str) -> bool:
-    """Return whether a key recorded in this database is missing from its keyring, is unusable there
-    (disabled or destroyed), or was replaced.
+    """Return whether these keyrings lack a key whose fingerprint is recorded in this database.
 
-    A key that the database records as destroyed counts only if it was replaced, because
-    ``outbox_keys destroy`` verified that no value uses it.
+    A key also counts as missing if its keyring has it as disabled or destroyed, or has a different
+    key under its id. A key that the database records as destroyed counts only in that last case,
+    because ``outbox_keys destroy`` verified that no value uses it.
     """
     try:
         known = known_fingerprints(using)
@@ -165,11 +173,10 @@ def keys_are_missing(rings: Iterable[Keyring], using: str) -> bool:
 
 
 def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
-    """Record in the database that the key is destroyed, so that all processes stop using it.
+    """Record in the database that the key is destroyed, so that no process encrypts with it.
 
-    Processes stop encrypting with it within ``KNOWN_FOR`` seconds. While it is in a keyring as
-    retired, it can still decrypt and search. Raise ``WrongKey`` if the id was recorded for a
-    different key.
+    Processes notice within ``KNOWN_FOR`` seconds. While the key is in a keyring as retired, it can
+    still decrypt and search. Raise ``WrongKey`` if the id was recorded for a different key.
     """
     rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     canary = "" if key.state is KeyState.DESTROYED else _canary(key, ring)
@@ -208,10 +215,11 @@ def _code(error: Error) -> object:
 
 
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
-    """Record the fingerprints of the active keys after ``migrate``.
+    """Record the fingerprints of the primary and retired keys after ``migrate``.
 
-    This saves the application's own transactions from recording them. A keyring is skipped if it
-    cannot be loaded. The first write and the system checks handle those keyrings.
+    This saves the application's own transactions from recording them. A keyring that cannot be
+    loaded or has a wrong key raises no error here, because the system checks and the first write
+    report it.
     """
     connection = connections[using]
     if KeyFingerprint._meta.db_table not in connection.introspection.table_names():

@@ -113,7 +113,10 @@ class Entry:
 
 
 def entries() -> dict[str, list[Entry]]:
-    """Return the journal's entries by tenant, without reading their files."""
+    """Return the erasure journal's entries by tenant name, without reading their files.
+
+    The entries of persons who belong to no tenant are under the empty string.
+    """
     directories = (each for each in _listed(_ROOT)[0] if each.startswith(_TENANT))
     found: dict[str, list[Entry]] = {}
     for tenant in ["", *sorted(unquote(each.removeprefix(_TENANT)) for each in directories)]:

@@ -293,8 +293,8 @@ def is_erased_member(token: str) -> bool:
 def member_place(token: str) -> dict[str, Any] | None:
     """Return the topic, message id and JSON pointer that an encrypted field's header names.
 
-    Return None if one of them is missing. The result can be passed to ``open_member()`` as keyword
-    arguments. It is not authenticated.
+    Return None if one of them is missing, and raise ``EncryptionError`` if the token is malformed.
+    The result can be passed to ``open_member()`` as keyword arguments. It is not authenticated.
     """
     header = _header(_parts(token)[0])
     named = {word: header.get(name) for name, word in _PLACE.items()}

@@ -55,7 +55,10 @@ def check_values(
 
 
 def _tenants() -> list[str | None]:
-    """Return the tenants to check: only the active tenant if there is one, or else all tenants."""
+    """Return the tenants to check: only the active tenant if there is one, or else all tenants.
+
+    In the second case the list starts with None, which stands for data outside any tenant.
+    """
     hook = detected()
     if hook is not None and hook.current() is not None:
         return [hook.current()]

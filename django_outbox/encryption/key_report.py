@@ -69,11 +69,13 @@ class Undecryptable:
 def undecryptable(
     source: Source, location: Location, kids: Collection[str] = ()
 ) -> list[Undecryptable]:
-    """Decrypt a sample of stored values, and return the number of failures for each key.
+    """Decrypt a sample of stored values, and return a count for each key that had failures.
+
+    The sample also includes values of each key id in ``kids``. Keys that were disabled or destroyed
+    on purpose are left out of the result. The result is empty for a source that cannot be sampled.
 
     The caller must activate the tenant of ``location``. This function does not rely on
-    fingerprints, because in a copy of the data they may be missing or wrong. Keys that were
-    disabled or destroyed on purpose are left out.
+    fingerprints, because in a copy of the data they may be missing or wrong.
     """
     if not isinstance(source, Inspectable):
         return []
@@ -108,8 +110,9 @@ def unreadable(
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:
     """Count, by key, the values of a column or table that need a key which is unavailable.
 
-    Values that ``outbox_reencrypt`` skips, such as published messages, no longer need their key.
-    Counting reads every value, so it is done only if a key with a recorded fingerprint is missing.
+    Counting reads every value, so the result is empty unless a key with a recorded fingerprint is
+    unavailable. Old keys are not reported if ``outbox_reencrypt`` has nothing left to do here,
+    because the values that it skips, such as published messages, no longer need their key.
     """
     by_name = {ring.name: ring for ring in rings}
     if not fingerprints.keys_are_missing(by_name.values(), using):
@@ -127,7 +130,10 @@ def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> lis
 
 @dataclass(frozen=True, slots=True)
 class Export:
-    """The active keys that have and have not been exported to one service for one topic."""
+    """Which primary and retired keys have been exported to one service for one topic.
+
+    ``given`` lists the ids of the keys that the service has received, and ``missing`` the others.
+    """
 
     topic: str
     recipient: str
@@ -219,7 +225,11 @@ def _verified(
 
 
 def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport:
-    """Build the report on all keyrings. If ``count`` is true, also count each key's values."""
+    """Build the report that ``outbox_keys status`` prints for all keyrings.
+
+    If ``count`` is true, also count each key's stored values. ``ignore`` names the schemas,
+    databases or fields that are not reported as a problem if they cannot be inspected.
+    """
     rings: dict[str, Keyring] = {}
     problems: list[str] = []
     for name in conf.encryption_settings().providers:

@@ -79,8 +79,9 @@ def fingerprint(root: bytes) -> str:
 def blind_tag(root: bytes, context: str, normalised: str, index: str = "default") -> str:
     """Return a value's blind index tag, which is the first 16 bytes of its HMAC-SHA256 in hex.
 
-    Equal values have equal tags if ``context``, the name of their column, is the same. Without the
-    key, a tag does not reveal its value.
+    The HMAC key is derived from the key ``root``, the column's name ``context`` and the index's
+    name ``index``. If those are the same, equal values have equal tags. Without the key, a tag does
+    not reveal its value.
     """
     __traceback_hide__ = True
     key = derive(root, "bidx", context, index)
@@ -255,7 +256,10 @@ class Keyring:
 
 
 def without_invisible(text: str) -> str:
-    """Remove byte order marks and zero-width characters, which copying a key can add to it."""
+    """Remove byte order marks, zero-width characters and surrounding whitespace from the text.
+
+    Copying a key can add such characters to it.
+    """
     __traceback_hide__ = True
     return _INVISIBLE.sub("", text).strip()
 
@@ -337,7 +341,8 @@ def entry_of(key: Key) -> str:
 def weakness(secret: bytes, secret_keys: Iterable[str] = ()) -> str | None:
     """Return why the key is unsafe, or None if no weakness is found.
 
-    Sample keys, passphrases, and keys derived from Django's ``SECRET_KEY`` are unsafe.
+    Sample keys and passphrases are unsafe. So is a key that is a copy or a plain SHA-256 hash of
+    one of ``secret_keys``, which are Django's ``SECRET_KEY`` and its fallbacks.
     """
     if len(set(secret)) < KEY_BYTES // 2:
         return "repeats the same few bytes (all zeros, a sample)"

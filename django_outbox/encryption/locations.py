@@ -34,7 +34,7 @@ class Location:
 
 
 def every_tenant() -> list[str | None]:
-    """Return a list of None, which stands for data outside any tenant, and all tenant names."""
+    """Return ``[None, *tenant names]``, in which None stands for data outside any tenant."""
     hook = detected()
     return [None] if hook is None else [None, *hook.names()]
 
@@ -83,8 +83,9 @@ def is_mirror(alias: str) -> bool:
 def is_replica(alias: str) -> bool:
     """Return whether the database is a replica, according to the settings or the server.
 
-    Being read-only is not enough, because a read-only archive has values of its own that still need
-    their keys.
+    A replica has ``TEST["MIRROR"]`` in its settings, is a PostgreSQL server in recovery, or is a
+    MySQL server with the global ``read_only`` flag. A connection that is merely read-only does not
+    count, because an archive has values of its own that still need their keys.
     """
     if is_mirror(alias):
         return True

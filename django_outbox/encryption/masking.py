@@ -161,9 +161,10 @@ def opened_values() -> AbstractContextManager[None]:
 def stored_values() -> AbstractContextManager[None]:
     """Return a context manager in which encrypted fields are not decrypted.
 
-    Inside the block, reading an encrypted field returns a ``StoredValue``, which is serialised as
-    its ciphertext. If a deserialiser passes text in the format of ciphertext to an encrypted field,
-    the field verifies that it can decrypt the text and then saves it unchanged. Any other text is
+    Inside the block, reading an encrypted value returns a ``StoredValue``, which is serialised as
+    its ciphertext. NULL, and plaintext in a column that ``ALLOW_PLAINTEXT`` lists, are read as
+    usual. If a deserialiser passes text in the format of ciphertext to an encrypted field, the
+    field verifies that it can decrypt the text and then saves it unchanged. Any other text is
     treated as plaintext and is encrypted.
     """
     return _set(_carrying)
@@ -192,9 +193,10 @@ else:
 
 
 class MaskInput(forms.TextInput):
-    """A read-only text input that shows ``••••••`` in place of an unreadable value.
+    """The text input that shows ``••••••`` in place of a value that could not be decrypted.
 
-    It uses ``readonly`` instead of ``disabled``, because browsers do not submit disabled inputs.
+    If its field is disabled, the input is rendered as ``readonly`` instead, because browsers do not
+    submit disabled inputs.
     """
 
     def build_attrs(self, base_attrs: Any, extra_attrs: Any = None) -> Any:
@@ -247,13 +249,17 @@ class MaskingField(_FormField):
             self.widget = MaskInput()
 
     def prepare_value(self, value: Any) -> Any:
-        """Return the value to display, which is the mask if the value is unreadable."""
+        """Return the value to display: ``••••••`` if it is unreadable, and None if it is erased."""
         if isinstance(value, Erased):
             return None
         return MASK if isinstance(value, StoredValue) else super().prepare_value(value)
 
     def clean(self, value: Any) -> Any:
-        """Clean the value. A submitted mask skips validation, because it means "unchanged"."""
+        """Clean the value. A submitted ``••••••`` that means "unchanged" skips validation.
+
+        That is its meaning for a value that is unreadable, or was when the form was rendered. An
+        erased value that is left blank stays erased.
+        """
         __traceback_hide__ = True
         if isinstance(value, StoredValue):
             return value

@@ -47,7 +47,7 @@ def digits(value: str) -> str:
 
 
 def email(value: str) -> str:
-    """Strip an email address, and normalise its character width and case.
+    """Remove whitespace around an email address, and normalise its character width and case.
 
     The part before the @ is case-folded too, because mail servers ignore its case in practice.
     """

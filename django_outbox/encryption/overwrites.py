@@ -42,14 +42,18 @@ _DERIVED = _(
 
 
 def has_mask(value: object) -> bool:
-    """Return whether the value is text that may include the mask of an unreadable value."""
+    """Return whether the value is text that contains ``••••••``, the mask of an unreadable value.
+
+    Always return False unless ``ON_ERROR`` is ``"sentinel"``.
+    """
     return isinstance(value, str) and MASK in value and encryption_settings().on_error == "sentinel"
 
 
 def refuse_mask(value: object) -> None:
     """Raise ``ValidationError`` if the text contains ``••••••`` and is not a ``SavedMask``.
 
-    Such text was probably built from the placeholder of an unreadable value.
+    Such text was probably built from the placeholder of an unreadable value. Nothing is raised
+    unless ``ON_ERROR`` is ``"sentinel"``.
     """
     if has_mask(value) and not isinstance(value, SavedMask):
         raise ValidationError(MASK_REFUSED, code="masked")
@@ -59,8 +63,9 @@ def replacing(old: object, new: Any) -> Any:
     """Mark a new value that contains ``••••••`` as safe to save, if it is a real value.
 
     Real values such as ``••••••1234`` contain the same characters as the placeholder for an
-    unreadable value. ``new`` is returned as a ``SavedMask`` if ``old`` is empty or is a
-    ``SavedMask`` too. Otherwise it is returned unchanged.
+    unreadable value. Such a ``new`` is returned as a ``SavedMask`` if ``old`` is a ``SavedMask``
+    too, or if ``old`` is empty and ``new`` is more than the bare placeholder. Otherwise it is
+    returned unchanged.
     """
     if has_mask(new) and (isinstance(old, SavedMask) or (old in (None, "") and new != MASK)):
         return SavedMask(new)
@@ -120,7 +125,8 @@ def refuse_derived(field: Any, instance: Model) -> None:
     """Raise ``ValidationError`` if the new value may have been computed from an unreadable one.
 
     That is assumed if the old value's ``Undecryptable`` placeholder was used as text or as a truth
-    value before it was replaced.
+    value before it was replaced. Nothing is raised if another, readable value has been written to
+    the row since.
     """
     __traceback_hide__ = True
     replaced = instance.__dict__.get(_marker(field))

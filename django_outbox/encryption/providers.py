@@ -129,7 +129,10 @@ class EnvironmentKeys:
         return parse_jwks(self.read(topic))
 
     def read(self, name: str) -> str:
-        """Return the variable's text. ``name`` is the keyring or topic to name in an error."""
+        """Return the variable's text, or raise ``KeyringError`` if it is unset or blank.
+
+        ``name`` is the keyring or topic to name in that error.
+        """
         text = os.environ.get(self._variable, "")
         if not text.strip():
             raise KeyringError(
@@ -161,7 +164,10 @@ class FileKeys:
         return parse_jwks(self.read(topic))
 
     def read(self, name: str) -> str:
-        """Return the file's text. ``name`` is the keyring or topic to name in an error."""
+        """Return the file's text, or raise ``KeyringError`` if the file is missing or unreadable.
+
+        ``name`` is the keyring or topic to name in that error.
+        """
         try:
             raw = self.path.read_bytes()
             # Windows PowerShell writes UTF-16 if the output of a command is redirected to a file.
@@ -197,9 +203,10 @@ def load_topic_keys(provider: TopicKeyProvider, topic: str) -> tuple[Key, ...]:
 
 
 def _ask(provider: object, load: Callable[[str], Loaded], name: str) -> Loaded:
-    """Call the provider, and remove the traceback from any error that it raises.
+    """Return ``load(name)``, and remove the traceback from any error that the provider raises.
 
-    An exception page would otherwise show the keys in the provider's local variables.
+    An exception page would otherwise show the keys in the provider's local variables. An error that
+    is not an ``EncryptionError`` becomes a ``KeyringError`` with the cause ``unreachable``.
     """
     try:
         return load(name)

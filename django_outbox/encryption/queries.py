@@ -312,9 +312,9 @@ def literal_to_insert(field: Any, prepared: Any, connection: Any) -> Any:
 def expression_to_save(field: Any, expression: Any) -> Any:
     """Return the expression prepared for saving to an encrypted field.
 
-    Its literal values will be encrypted. ``F()`` of the field itself, ``Case``, ``When``,
-    ``Coalesce`` and ``Cast`` are allowed. Any other expression raises ``FieldError``, because the
-    database cannot compute encrypted values.
+    Its literal values will be encrypted. ``Value``, ``F()`` of the field itself, ``Case``,
+    ``Coalesce``, ``Cast`` and ``ExpressionWrapper`` are allowed. Any other expression raises
+    ``FieldError``, because the database cannot compute encrypted values.
     """
     __traceback_hide__ = True
     match expression:

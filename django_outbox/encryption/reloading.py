@@ -96,9 +96,10 @@ class LoadedKeys(Generic[Keys]):
         return self.keys or keys
 
     def looking_for(self, kid: str) -> Keys:
-        """Reload the keys because a value names this unknown key id, and return them.
+        """Reload the keys because a value names this unknown key id, and return all of them.
 
-        The rate of these reloads is limited. Raise ``KeyringError`` if the provider is unreachable,
+        The key may still be missing. The reload is skipped if automatic reloading is off, or if
+        unknown ids have just caused reloads. Raise ``KeyringError`` if the provider is unreachable,
         because the key may then exist.
         """
         keys = self.keys or self._first()

@@ -225,9 +225,10 @@ class Result:
 def reencrypt(
     source: Source, task: Task, report: Callable[[Step], None] = lambda step: None
 ) -> Result:
-    """Re-encrypt every value in a field or other ``Source`` with the keyring's primary key.
+    """Re-encrypt the values of a field or other ``Source`` with the keyring's primary key.
 
-    ``report`` is called after each batch.
+    ``report`` is called after each batch. A value that cannot be re-encrypted does not stop the
+    run: the result lists it in ``failures``, and counts the remaining values in ``left``.
     """
     result = Result()
     for _ in range(1 if task.dry_run else _MAX_PASSES):
@@ -258,7 +259,11 @@ def _steps(source: Source, task: Task) -> Iterator[Step]:
 
 
 def census(surveyed: Survey | None = None) -> dict[str, dict[str, Census]]:
-    """Count the stored values by key id, separately for each ``Source``, database and tenant."""
+    """Count the stored values by key id, separately for each field or other ``Source``.
+
+    The result maps the source's name to its counts for each database and tenant. ``surveyed`` says
+    where the tables are. By default, they are searched for first.
+    """
     found = (surveyed or survey(sources())).found
     counts: dict[str, dict[str, Census]] = {}
     for source in sources():
@@ -406,7 +411,10 @@ class FieldSource:
                 yield kid.removesuffix("."), index_kid.removesuffix(":"), count
 
     def remaining(self, task: Task) -> int:
-        """Count the rows that do not use the current keys yet, or have a wrong blind index tag."""
+        """Count the rows that are not yet encrypted with the keyring's primary key.
+
+        If ``task.index`` is true, also count rows whose blind index tag is missing or outdated.
+        """
         left: int = self._rows(task.using).exclude(self._names_primary_keys(task)).count()
         if left or not self._has_to_open(task):
             return left
@@ -449,9 +457,10 @@ class FieldSource:
     # Reading.
 
     def stored(self, using: str, *, sample: bool = False) -> Iterator[str]:
-        """Yield the column's stored texts without decrypting them.
+        """Yield the column's stored texts without decrypting them, except NULL and erased values.
 
-        If ``sample`` is true, read only the first and last rows of the table.
+        If ``sample`` is true, read only a few hundred rows from each end of the table. In a small
+        table, a value is then yielded twice.
         """
         if sample:
             rows = all_rows(self.field.model, using).values_list("pk", self._stored)
@@ -606,7 +615,10 @@ class FieldSource:
 
 
 def next_batch(rows: Any, after: Any, limit: int) -> list[Any]:
-    """Return the next rows in primary key order. The primary key must be the first column."""
+    """Return up to ``limit`` rows whose primary key is greater than ``after``, in that order.
+
+    If ``after`` is None, start at the first row.
+    """
     if after is not None:
         rows = rows.filter(pk__gt=after)
     return list(rows.order_by("pk")[:limit])

@@ -120,10 +120,11 @@ def check_journal(
 
 
 def _split_by_data(entries: list[journal.Entry]) -> tuple[list[journal.Entry], list[journal.Entry]]:
-    """Split erasures whose key has no row into those with and without data in the database.
+    """Split journal entries into two lists: persons with data in the database, and the others.
 
-    A backup can have a person's values without their key, if they are from before the subject was
-    declared. Erasures without data are only a warning, because every test database lacks them.
+    The entries are for erased keys that have no row in the database. A backup can have a person's
+    values without their key, if they are from before the subject was declared. Erasures without
+    data are only a warning, because every test database lacks them.
     """
     try:
         with_data = set(filter(has_restored_data, entries))

@@ -72,8 +72,9 @@ class Columns:
     def erase(self, person: Person, report: Erasure) -> None:
         """Overwrite the person's values with the marker for erased values, and update the report.
 
-        This also removes their blind index tags. Raise ``ErasureRefused`` if another person's row
-        is encrypted with this person's key.
+        This also removes their blind index tags. A dry run only counts the values. Raise
+        ``ErasureRefused`` if another person's row is encrypted with this person's key, unless that
+        key is already erased.
         """
         for field in _fields_for(person):
             label, by_owner = label_of(field), defaultdict[_Owner, list[Any]](list)

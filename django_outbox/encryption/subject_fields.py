@@ -135,7 +135,10 @@ def _writing(
 
 
 def secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | None:
-    """Return the key with which the field encrypts for this person, or None if they are erased."""
+    """Return the key with which the field encrypts for this person, or None if they are erased.
+
+    A person who has no key yet gets a new one.
+    """
     __traceback_hide__ = True
     hook = detected()
     if hook is not None and hook.is_shared(field.model) and not hook.is_shared(SubjectKey):

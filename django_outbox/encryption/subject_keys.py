@@ -1,7 +1,8 @@
 """Create and look up the per-person encryption keys, which are stored as ``SubjectKey`` rows.
 
-A key is kept in memory only for one operation, such as a ``save()``. A longer cache would keep
-decrypting after an erasure, and could encrypt with a key whose row has been rolled back.
+A key is read from the database again for each operation, such as a ``save()``. A cache that skipped
+this would keep decrypting after an erasure, and could encrypt with a key whose row has been rolled
+back.
 
 A stored key is *wrapped*: it is encrypted with the keyring ``subjects``, in the same format as the
 value of a column. ``<key id>:<digest of the subject>`` takes the place of the blind index tag, so
@@ -79,7 +80,7 @@ def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
 
 
 def with_new_key(row: SubjectKey, using: str) -> SubjectKey:
-    """Generate a random key, store it encrypted in an unsaved ``SubjectKey``, and return that."""
+    """Generate a random key, put it encrypted into ``row``, and return that row without saving."""
     __traceback_hide__ = True
     key = verify_for_writing(conf.keyring(conf.SUBJECTS), using)
     row.wrapped, row.wrapped_by = wrap(os.urandom(KEY_BYTES), row, key), key.kid
@@ -127,7 +128,11 @@ def unwrap(wrapped: str) -> SubjectSecret:
 
 
 def secret_of(row: SubjectKey) -> SubjectSecret:
-    """Decrypt the key in a ``SubjectKey`` row, after checking that it belongs to that row."""
+    """Decrypt and return the person's key in a ``SubjectKey`` row.
+
+    Raise ``SubjectErased`` if the key is erased, and ``DecryptionFailed`` if it was copied from
+    another row.
+    """
     __traceback_hide__ = True
     if row.wrapped and not row.wrapped.startswith(f"{row.id}:{row.digest}"):
         raise DecryptionFailed("the person's key was copied from another row.", kid=row.id)

@@ -71,7 +71,8 @@ class SubjectFieldSource(FieldSource):
     def remaining(self, task: Task) -> int:
         """Count the values that ``step()`` still has to rewrite.
 
-        They use the wrong key, have an outdated blind index tag, or belong to an erased person.
+        They are not encrypted with the key of the person in their row, or belong to an erased
+        person. If ``task.index`` is true, values with an outdated blind index tag count too.
         """
         left, after = 0, None
         while batch := self._next(task.using, after, 2000):
@@ -80,9 +81,10 @@ class SubjectFieldSource(FieldSource):
         return left
 
     def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the values in the next batch that have the wrong key or an outdated tag.
+        """Re-encrypt the values in the next batch that do not use the key of their row's person.
 
-        Leftover values of erased persons are replaced with the marker for erased values.
+        If ``task.index`` is true, outdated blind index tags are recomputed too. Leftover values of
+        erased persons are replaced with the marker for erased values.
         """
         __traceback_hide__ = True
         batch = self._next(task.using, after, task.limit)

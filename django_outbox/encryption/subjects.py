@@ -100,7 +100,11 @@ def has_uuid(subject: Subject) -> bool:
 
 
 def declaration(given: object, example: str) -> tuple[str, str]:
-    """Validate the ``subject`` argument of a field or an event type, and return it as a tuple."""
+    """Validate the ``subject`` argument of a field or an event type, and return it as a tuple.
+
+    It must be a pair of a kind and the field or path that holds the person's id. Otherwise raise
+    ``InvalidSubject``, whose message shows ``example`` as the second item.
+    """
     match given:
         case (kind, str() as source) if source:
             return valid_kind(kind), source

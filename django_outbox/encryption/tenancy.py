@@ -152,7 +152,8 @@ def configured() -> Tenants | None:
 def detected() -> Tenants | None:
     """Return the configured ``Tenants``, or else ``DjangoTenants`` if django-tenants is installed.
 
-    The key commands must inspect every tenant's data, even if ``OUTBOX_TENANTS`` is not set.
+    Return None if the project has neither. The key commands must inspect every tenant's data, even
+    if ``OUTBOX_TENANTS`` is not set.
     """
     return configured() or (DjangoTenants() if apps.is_installed("django_tenants") else None)
 

@@ -88,7 +88,7 @@ class UniqueRule:
         return rows.exists() and row.meets(self.condition)
 
     def error(self, field: Any) -> ValidationError:
-        """Return the error to show at the encrypted field. It never includes the value."""
+        """Return the validation error for a duplicate in this field. It never quotes the value."""
         constraint = self.constraint
         code = getattr(constraint, "violation_error_code", None) or "unique"
         if constraint and (
@@ -194,7 +194,7 @@ def rules_with(field: Any) -> list[UniqueRule]:
 
 
 def validate(field: Any, value: Any, instance: Model) -> None:
-    """Raise ``ValidationError`` if the value would make the instance a duplicate."""
+    """Raise ``ValidationError`` if this value of the field would violate a unique blind index."""
     __traceback_hide__ = True
     for rule in rules_with(field):
         if is_duplicate(rule, instance, {field.name: value}):
@@ -202,9 +202,10 @@ def validate(field: Any, value: Any, instance: Model) -> None:
 
 
 def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> bool:
-    """Return whether the instance would violate the unique constraint ``rule``.
+    """Return whether saving the instance would violate the unique constraint ``rule``.
 
-    Return False if one of the values to compare is invalid.
+    ``values`` holds field values to use instead of the instance's own attributes. Return False if
+    one of the values to compare is invalid.
     """
     __traceback_hide__ = True
     try:
@@ -269,9 +270,10 @@ def _unique_field_names(model: type[Model]) -> list[str]:
 
 
 def _validate_instance(original: Any, instance: Model, exclude: Any = None) -> None:
-    """Check uniqueness again for blank values and for values that ``Model.clean()`` changed.
+    """Run Django's ``validate_unique()``, and also check the constraints on blind indexes.
 
-    ``Field.clean()`` checks uniqueness too, but it is not called for those values.
+    ``Field.clean()`` checks those too, but it is not called for blank values or for values that
+    ``Model.clean()`` changed.
     """
     __traceback_hide__ = True
     errors: dict[str, list[ValidationError]] = {}

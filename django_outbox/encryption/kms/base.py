@@ -90,7 +90,7 @@ class VendorService(ABC):
         """Import the vendor's library and return a new client."""
 
     def client(self) -> Any:
-        """Return the vendor's client. A forked process creates its own."""
+        """Return the client from the ``client`` option, or else one created once per process."""
         if self._given is not None:
             given = import_string(self._given) if isinstance(self._given, str) else self._given
             return given() if callable(given) else given

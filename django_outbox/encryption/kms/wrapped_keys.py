@@ -105,9 +105,11 @@ def _destroyed(kid: str, state: str, text: str) -> Key:
 
 
 def wrapped_entry(service: KeyService, kms_key: str, ring_name: str, key: Key) -> str:
-    """Wrap the key with the KMS key named ``kms_key``, and return its entry for this keyring.
+    """Encrypt the key with the KMS key ``kms_key``, and return it as a ``kid:state:kms.…`` entry.
 
-    The entry is unwrapped once before it is returned, to prove that it can be used.
+    The entry works only in the keyring ``ring_name``. It is decrypted once before it is returned,
+    to prove that it can be used. A destroyed key has no secret, so its entry is returned
+    unencrypted.
     """
     __traceback_hide__ = True
     if key.state is KeyState.DESTROYED:
@@ -153,10 +155,11 @@ def _request(
     name: str,
     data: bytes,
 ) -> Answer:
-    """Send a request to the KMS, and report a failure as an outage.
+    """Return the KMS's answer to ``send(name, data)``, or raise ``KeyringError`` if that fails.
 
-    A refusal counts as an outage too, because an expired token is not the fault of the message that
-    is being handled. The client's error is not chained, because it can refer to the request.
+    Any error of the vendor's client counts as an outage. That includes a refusal, because an
+    expired token is not the fault of the message that is being handled. The client's error is not
+    chained, because it can refer to the request.
     """
     __traceback_hide__ = True
     try:

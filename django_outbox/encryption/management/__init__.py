@@ -57,10 +57,11 @@ def add_tenant_arguments(parser: ArgumentParser) -> None:
 
 
 def chosen_tenant(options: Mapping[str, Any]) -> AbstractContextManager[object]:
-    """Return a context manager that activates the tenant chosen with ``--tenant``.
+    """Return a context manager that activates the tenant in ``--tenant``, or none.
 
-    In a project with tenants, raise ``CommandError`` if none is named or active. Otherwise a
-    forgotten option would address a person who does not exist.
+    ``--no-tenant`` activates none. Without either option, the active tenant stays active. If the
+    project has tenants and none is active, that raises ``CommandError``, because a forgotten option
+    would address the wrong person. So does ``--tenant`` in a project without tenants.
     """
     hook, name = detected(), options["tenant"]
     if hook is None:

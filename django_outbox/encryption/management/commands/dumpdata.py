@@ -11,7 +11,7 @@ from django_outbox.encryption.masking import opened_values, stored_values
 
 
 class Command(DumpData):
-    """Dump encrypted fields as ciphertext, so that the dump needs no key and reveals no value."""
+    """Dump encrypted values as ciphertext, which needs no key, unless ``--plaintext`` is given."""
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add ``--plaintext`` to Django's arguments."""

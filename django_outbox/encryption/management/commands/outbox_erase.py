@@ -90,7 +90,7 @@ class Command(BaseCommand):
             )
 
     def show(self, report: Erasure) -> None:
-        """Print what was erased, and what was not reached."""
+        """Print what was erased, and which stores may still hold the person's data."""
         verb = "would be erased" if report.dry_run else "is erased"
         note = "" if report.had_key else " The person had no key: unknown, or erased before."
         if ID_IN_USE in report.not_reached:
@@ -106,7 +106,9 @@ class Command(BaseCommand):
     def again(self, *, dry_run: bool) -> int:
         """Repeat the erasures that a restore has undone, and return their number.
 
-        Erasures that are missing from the erasure journal are also added to it.
+        Erasures that are missing from the erasure journal are also added to it. At the end, raise
+        ``CommandError`` if data has been stored under an erased person's id since the restore and
+        may belong to somebody else.
         """
         repeated = added = 0
         in_use = set[str]()

@@ -149,7 +149,11 @@ class Command(BaseCommand):
         kms_key: str | None = None,
         kms: str | None = None,
     ) -> None:
-        """Print a new key, generated from the operating system's random source."""
+        """Print a new random key as a keyring entry. The key is not stored anywhere.
+
+        If ``kms_key`` is given, the key is printed encrypted with that KMS key. It is required if
+        ``kms`` is given or the keyring uses a KMS.
+        """
         kid = kid or f"{datetime.now(UTC):%Y%m%d}"
         key = Key.of(kid, os.urandom(KEY_BYTES), state)
         if kms_key is not None:
@@ -166,7 +170,10 @@ class Command(BaseCommand):
         )
 
     def wrap(self, ring: str, kms_key: str, kid: str | None, kms: str | None) -> None:
-        """Print the keyring's entries encrypted with this KMS key, or nothing if one fails."""
+        """Print the keyring's entries encrypted with this KMS key, or only the entry ``kid``.
+
+        If one key cannot be encrypted, the error is raised before anything is printed.
+        """
         service = _service(ring, kms)
         keys = [key for key in conf.load_keyring(ring) if kid in (None, key.kid)]
         if not keys:
@@ -178,7 +185,10 @@ class Command(BaseCommand):
         )
 
     def export(self, topic: str, kid: str | None, recipient: str) -> None:
-        """Print the topic's key for another service, and record the recipient if one is given."""
+        """Print the topic's key for another service, and record the recipient if one is given.
+
+        Raise ``CommandError`` if the topic's latest version is encrypted with per-person keys.
+        """
         versions = {v: each for (name, v), each in topic_subjects.items() if name == topic}
         if versions and versions[max(versions)].has_own_key:
             raise CommandError(
@@ -205,7 +215,10 @@ class Command(BaseCommand):
             raise CommandError("; ".join(report.problems))
 
     def destroy(self, ring: str, kid: str, ignore: Collection[str] = ()) -> None:
-        """Mark the key as destroyed, and print the steps that the operator must do next."""
+        """Mark the key as destroyed, and print the entry that must replace it in the keyring.
+
+        This waits until other processes have noticed. Raise ``StillInUse`` if a value uses the key.
+        """
 
         def wait(seconds: float) -> None:
             self.stderr.write(

@@ -63,7 +63,10 @@ class Command(BaseCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, sources: list[str], **options: Any) -> None:
-        """Re-encrypt the stored values in each database, and fail if any value is left undone."""
+        """Re-encrypt the stored values in each database, and fail if any value is left undone.
+
+        A dry run writes nothing, so it does not fail merely because values are left.
+        """
         if options["batch_size"] < 1 or options["pause"] < 0:
             raise CommandError("--batch-size must be at least 1, and --pause must not be negative.")
         rings = _rings()
@@ -172,7 +175,7 @@ def _try_primary_key(
 
 
 def _rings() -> list[Keyring]:
-    """Return the keyrings that can be loaded. A missing one is reported when a value needs it."""
+    """Return the keyrings that can be loaded, and skip the others without an error."""
     rings: list[Keyring] = []
     for name in conf.RINGS:
         with suppress(EncryptionError):
