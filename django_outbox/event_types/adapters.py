@@ -72,14 +72,20 @@ class _Library(Protocol):
         """Return the JSON Schema for the serialised values of a type."""
 
     def write(self, payload: Any, is_protected: _IsProtected) -> Any:
-        """Convert an instance to JSON-compatible Python objects."""
+        """Convert an instance to JSON-compatible Python objects.
+
+        A pydantic secret is an error unless ``is_protected`` returns true for its JSON pointer.
+        """
 
     def read(self, kind: Any, text: str) -> Any:
         """Return the instance that the JSON text describes, or raise ``UnreadablePayload``."""
 
 
 def schema_of(definition: type[Any]) -> Schema:
-    """Return the JSON Schema of a class, or raise ``ValueError`` if none can be generated."""
+    """Return the class's ``schema`` attribute, or else a JSON Schema generated from its fields.
+
+    Raise ``ValueError`` if the class has no such attribute and no schema can be generated.
+    """
     return definition.schema if has_schema(definition) else _read(definition)[1]
 
 
@@ -119,10 +125,13 @@ def plain_payload(payload: Any, is_protected: _IsProtected = lambda _: True) -> 
 
 
 def instance_reader(kind: Any) -> Callable[[str], Any]:
-    """Return a function that builds an instance of the class from JSON text.
+    """Return a function that builds an instance of the class ``kind`` from JSON text.
 
-    The function uses the same library that serialises the class. Raise ``ValueError`` if the class
-    cannot read its own serialised instances.
+    The function uses the library that serialises the class, and raises ``UnreadablePayload`` if the
+    text does not fit the class.
+
+    :raises ValueError: If the class is not a pydantic model, a msgspec Struct or a dataclass, or
+        cannot read its own serialised instances.
     """
     return _reader(kind)
 
@@ -405,7 +414,10 @@ class _Pydantic:
         return made
 
     def write(self, payload: Any, is_protected: _IsProtected) -> Any:
-        """Serialise the instance, writing each secret's real value instead of pydantic's mask."""
+        """Serialise the instance, writing each secret's real value instead of pydantic's asterisks.
+
+        Raise ``_UnprotectedSecret`` if ``is_protected`` returns false for a secret's JSON pointer.
+        """
         __traceback_hide__ = True
         kind = type(payload)
         config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
@@ -491,7 +503,7 @@ class _SecretWriter:
         self._bytes_as = bytes_as
 
     def written(self, value: Any, pointer: str) -> Any:
-        """Convert the value to JSON-compatible Python objects."""
+        """Convert the value, which is at ``pointer`` in the payload, to JSON-compatible objects."""
         __traceback_hide__ = True
         if isinstance(value, bytes):
             from pydantic_core import to_jsonable_python
@@ -642,7 +654,11 @@ def _check_round_trip(definition: Any) -> None:
 
 
 def _lost_values(node: dict[str, Any], *, is_name: bool) -> Iterator[Any]:
-    """Yield the values of an enum or literal that pydantic cannot read back from JSON."""
+    """Yield the values of an enum or literal that pydantic cannot read back from JSON.
+
+    ``node`` is the type's pydantic core schema. With ``is_name``, the values are tested as
+    dictionary keys.
+    """
     from pydantic_core import SchemaSerializer, SchemaValidator
 
     schema: Any = {"type": "dict", "keys_schema": node} if is_name else node
@@ -670,7 +686,10 @@ def _refuse_lost_marks(definition: type[Any], library: _Library) -> None:
 
 
 def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -> None:
-    """Raise ``ValueError`` if a field has an x-gdpr annotation that the class's ``schema`` lacks."""
+    """Raise ``ValueError`` if a field has an x-gdpr annotation that the class's ``schema`` lacks.
+
+    ``fields`` describes the annotations in that ``schema`` attribute.
+    """
     with suppress(NameError):  # A class with a schema may have unresolvable type hints.
         for member in _unmarked_members(definition, fields):
             raise ValueError(
@@ -731,7 +750,11 @@ def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
 
 
 def _unmarked_members(kind: type[Any], fields: SensitiveFields) -> list[str]:
-    """Return the fields that have an x-gdpr annotation in the class but not in its schema."""
+    """Return ``Class.field`` for each field with an x-gdpr annotation that the schema lacks.
+
+    ``fields`` describes the schema's annotations. The result is empty if the schema marks a name
+    that is not a field of the class, because the two then cannot be compared.
+    """
     in_schema = fields.marked_steps()
     if in_schema - {name for name, _, _ in _members(kind)}:
         return []  # The marked fields are serialised under other names, or by position.

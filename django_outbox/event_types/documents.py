@@ -192,10 +192,10 @@ def breaking_changes(old: Snapshot, new: Snapshot) -> list[str]:
 
 
 def incompatibilities(copies: Snapshot, published: Snapshot) -> list[str]:
-    """Describe how the schemas that another service has published differ from our copies.
+    """Describe how the schemas that another service has ``published`` differ from our ``copies``.
 
-    Only differences that can break a consumer are listed. Topics that appear in only one of the
-    snapshots are ignored, because each service also has topics of its own.
+    Return one text for each difference that can break a consumer. Topics that appear in only one of
+    the two snapshots are ignored, because each service also has topics of its own.
     """
     found: list[str] = []
     for topic in sorted(copies.keys() & published.keys()):

@@ -50,16 +50,16 @@ from django_outbox.messages import Message, json_fault, read_json
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
 #: A dummy value that has the form of an encrypted field.
 _ANY_SEALED = wrap("x.x.x.x.x")
-#: Functions that decrypt messages which have no event type, such as e-mails. The key is the part of
-#: the topic before the first dot.
+#: Functions that decrypt messages which have no event type, such as incoming webhooks. The key is
+#: the part of the topic before the first dot.
 _readers: dict[str, Callable[[Message], Message]] = {}
 
 
 def register_reader(first_word: str, reader: Callable[[Message], Message]) -> None:
     """Register the function that decrypts received messages of a kind that has no event type.
 
-    ``read_message()`` calls ``reader`` if the part of the topic before the first dot is
-    ``first_word``.
+    ``read_message()`` leaves the decryption to ``reader`` if the part of the topic before the first
+    dot is ``first_word``.
     """
     _readers[first_word] = reader
 
@@ -67,13 +67,13 @@ def register_reader(first_word: str, reader: Callable[[Message], Message]) -> No
 def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     """Return the message with its payload validated, decrypted and upcast.
 
-    If ``open_sealed`` is false, encrypted fields stay encrypted. If the topic has no event type,
-    the payload is unchanged, except that fields encrypted by another service are decrypted if
-    possible.
+    If ``open_sealed`` is false, encrypted fields stay encrypted. An incoming webhook is only
+    decrypted. For any other topic without an event type, the payload is unchanged, except that
+    fields encrypted by another service are decrypted if possible.
 
     :raises UnknownSchemaVersion: If this service cannot read the message's schema version.
     :raises InvalidReceivedPayload: If the payload fails validation or can never be decrypted.
-    :raises MalformedMessage: If the body is not valid JSON.
+    :raises MalformedMessage: If the body has to be parsed and is not valid JSON.
     :raises UnknownKey: If one of this service's own keys is missing.
     :raises KeyDisabled: If one of this service's own keys is disabled.
     """

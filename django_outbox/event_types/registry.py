@@ -161,7 +161,8 @@ def find_event_type(topic: str, version: int) -> EventType | None:
 def event_types_of(kind: Any) -> tuple[EventType, ...]:
     """Return the event types that a class is registered as, ordered by topic and version.
 
-    A class that is not registered counts as its nearest registered base class.
+    A class that is not registered counts as its nearest registered base class. If it has none, the
+    result is empty.
     """
     return _event_types_of(kind)
 
@@ -337,7 +338,11 @@ def upcast(topic: str, version: int, payload: Any) -> tuple[int, Any]:
 
 
 def version_after_upcasting(topic: str, version: int) -> int:
-    """Return the schema version that handlers receive after the ``@upcasts`` functions have run."""
+    """Return the version that a message of ``version`` has after the ``@upcasts`` functions ran.
+
+    This assumes that each function advances by one version. Without an upcaster for ``version``,
+    the result is ``version`` itself.
+    """
     while version < _latest.get(topic, 0) and (topic, version) in _upcasters:
         version += 1
     return version

@@ -181,7 +181,10 @@ def _shown_pointer(instance_path: Iterable[str | int], schema_path: Iterable[str
 
 
 def local_reference(reference: str, schema: Schema) -> str:
-    """Return a ``$ref`` as a ``#fragment`` if it points into this schema, without URL escapes."""
+    """Return a ``$ref`` as a ``#fragment`` if it points into this schema, and otherwise as a URL.
+
+    Percent-escapes are decoded in both cases.
+    """
     own = str(schema.get("$id", "")).partition("#")[0]
     return unquote(urljoin(own, reference).removeprefix(own)) or "#"
 

@@ -65,8 +65,9 @@ def seal_members(
 ) -> None:
     """Encrypt every personal field in the payload, modifying the payload in place.
 
-    ``key`` is the key of the event's subject. It is ignored if the event type uses the topic's key.
-    If the keyring cannot be used with this database, the keyring's exception is raised.
+    ``key`` is the key of the person whom the event is about. It is used if the event type declares
+    a subject with ``encrypt_with="subject"``. Otherwise, or if ``key`` is None, the default keyring
+    is used, and its exception is raised if it cannot be used with the database ``using``.
     """
     __traceback_hide__ = True
     if key is not None and event_type.subject is not None and event_type.subject.has_own_key:
@@ -102,12 +103,12 @@ def open_members(
     message_id: UUID | str,
     other_source: str = "",
 ) -> bool:
-    """Decrypt these fields in place, and return whether all of them were decrypted.
+    """Decrypt these fields in place. Return False if one stays encrypted because of its key.
 
     The keys come from ``ring`` and from the keys that another service exported for the topic. If
-    another service sent the event, pass its name as ``other_source``. A field whose key is
-    unavailable is then replaced with a ``SealedMember`` instead of causing an error. A field of an
-    erased person is replaced with ``Erased``.
+    another service sent the event, pass its name as ``other_source``. A field whose key is missing,
+    disabled or destroyed is then replaced with a ``SealedMember`` instead of causing an error. A
+    field of an erased person is replaced with ``Erased``, and does not make the result False.
 
     :raises PlaintextFound: If a field is not encrypted.
     :raises DecryptionFailed: If a field is corrupt or belongs to another message, topic or path.
@@ -215,8 +216,9 @@ def _members_that(matches: Callable[[Any], bool], payload: Any, pointer: str) ->
 def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
     """Return whether an encrypted field was copied from another event and its key is unavailable.
 
-    This happens, for example, if a handler puts an undecryptable field of another service's event
-    into its own payload.
+    ``topic`` and ``message_id`` identify the message that contains the field now. The result is
+    true, for example, if a handler has put an undecryptable field of another service's event into
+    its own payload.
     """
     __traceback_hide__ = True
     token = member.value[WRAPPER]
@@ -277,7 +279,11 @@ def tag_under(key: Key, value: str, normalisers: tuple[str, ...]) -> str:
 
 
 def masked_payload(topic: str, payload: Any) -> Any:
-    """Return a copy of the payload in which each personal field is replaced with ``MASK``."""
+    """Return a copy of the payload for display, with its personal data replaced with ``MASK``.
+
+    That applies to encrypted, personal and forbidden fields, and to the content of an e-mail or an
+    incoming webhook.
+    """
     __traceback_hide__ = True
     holder = [deepcopy(payload)]
     for member in personal_members(topic, holder):
@@ -286,7 +292,10 @@ def masked_payload(topic: str, payload: Any) -> Any:
 
 
 def hide_arguments(topic: str, payload: Any) -> None:
-    """Remove the arguments from a Django task's payload, because they are never displayed."""
+    """Remove the arguments from a Django task's payload in place, so that they are not displayed.
+
+    The payload of any other topic is left unchanged.
+    """
     if topic.startswith(f"{DJANGO_TASKS}.") and isinstance(payload, dict):
         payload.pop("arguments", None)
 

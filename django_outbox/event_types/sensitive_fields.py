@@ -115,7 +115,9 @@ def _subschemas(schema: Schema, keywords: Iterable[str]) -> Iterator[Any]:
 class SensitiveFields:
     """Finds the fields of a payload that its JSON Schema marks as personal or forbidden.
 
-    :raises ValueError: If the schema has an x-gdpr annotation that would have no effect.
+    :raises ValueError: If an x-gdpr annotation would have no effect, marks the whole payload, or is
+        missing from another part of the schema that describes the same field. Also if the schema
+        has a nested ``$id`` or a ``$ref`` that does not resolve within it.
     """
 
     def __init__(self, schema: Schema) -> None:
@@ -157,11 +159,11 @@ class SensitiveFields:
         return {step for step, position in self._root.below() if position.marks_below}
 
     def cover(self, pointer: str, mark: Mark) -> bool:
-        """Return whether the field at the JSON pointer, or one of its parents, has this annotation."""
+        """Return whether the schema puts ``mark`` on the field at the JSON pointer or on a parent."""
         return any(mark in position.marks for position in self._along(pointer))
 
     def protect(self, pointer: str) -> bool:
-        """Return whether the field at the JSON pointer is encrypted or forbidden."""
+        """Return whether the field at the JSON pointer, or a parent, is personal or forbidden."""
         return any(position.marks for position in self._along(pointer))
 
     def describe(self, pointer: str) -> bool:

@@ -43,9 +43,10 @@ class SizeEstimate:
         """
 
     def remaining(self, value: Any, budget: int, levels: int) -> int:
-        """Return how many of the ``budget`` bytes are left after ``value``, negative if too few.
+        """Return ``budget`` minus the estimated size in bytes of ``value`` as JSON.
 
-        This runs for every ``enqueue()``, so it must be fast.
+        A negative result means that the value is too large, and counting stops there. This runs for
+        every ``enqueue()``, so it must be fast.
 
         :raises TooDeep: If the value is nested more than ``levels`` levels deep.
         """

@@ -29,14 +29,16 @@ logger = logging.getLogger("django_outbox.mail")
 class EmailBackend(BaseEmailBackend):
     """An e-mail backend that stores each mail in the outbox, in the current transaction.
 
-    A relay sends the mail after the commit. Outside a transaction, the mail commits by itself. Mail from
-    ``mail_admins()``, which includes Django's error reports, is sent immediately instead.
+    A relay sends the mail after the commit. Outside a transaction, the mail commits by itself. Mail
+    from ``mail_admins()``, which includes Django's error reports, is sent immediately instead.
 
-    :param fail_silently: If true, a mail that is too large is dropped, and so is one that cannot be stored
-        while no transaction is open. A database error inside a transaction is always raised.
+    :param fail_silently: If true, ``send_messages()`` drops the mails that it should store, and
+        logs a warning, if one of them is too large or if a database error occurs outside a
+        transaction. A database error inside a transaction is still raised. Errors in sending mail
+        from ``mail_admins()`` are ignored.
     :param using: In ``MAILERS``, the alias of the mailer that really sends the mail.
-    :raises ImproperlyConfiguredOutbox: If other options, such as a password, are given. The relay would not
-        know them.
+    :raises ImproperlyConfiguredOutbox: If other options, such as a password, are given. The relay
+        would not know them.
     """
 
     stores_in_outbox: ClassVar[bool] = True
@@ -122,7 +124,11 @@ class EmailBackend(BaseEmailBackend):
 def store_mail(
     database: Database, mailer: str, content: Content, delay: timedelta = timedelta(0)
 ) -> None:
-    """Write one mail to the outbox in the open transaction. It is encrypted if a keyring is configured."""
+    """Write one mail to the outbox in the open transaction, to be sent after ``delay``.
+
+    ``mailer`` is the alias in ``MAILERS``, or ``"default"``. The mail is encrypted if
+    ``django_outbox.encryption`` is installed and has a keyring.
+    """
     __traceback_hide__ = True
     ring = keyring_if_configured() if apps.is_installed("django_outbox.encryption") else None
     public = {"mailer": mailer}

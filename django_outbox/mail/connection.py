@@ -60,9 +60,11 @@ class Connection:
             return False
 
     def send(self, mail: EmailMessage) -> dict[str, Answer] | None:
-        """Send a mail, and return the recipients that the server refused although it accepted others.
+        """Send a mail, and return the SMTP server's answer for each recipient that it refused.
 
-        Return None if the backend reports, without raising an error, that it has sent nothing.
+        The dict is empty if all recipients were accepted, or if the backend does not use SMTP.
+        Return None if the backend reports that it has sent nothing. The backend's exceptions are
+        not caught, such as the one for a mail whose recipients were all refused.
         """
         __traceback_hide__ = True
         self._mails += 1

@@ -30,7 +30,10 @@ _CHAIN: Final = 10
 
 
 def is_permanent(answer: Answer) -> bool:
-    """Return whether the server would refuse the same mail again (RFC 5321, section 4.2.1)."""
+    """Return whether an SMTP answer refuses the mail for good (RFC 5321, section 4.2.1).
+
+    That is any 5xx code, except those that ask for a login or for encryption.
+    """
     return 500 <= answer[0] < 600 and answer[0] not in _LOGIN_CODES
 
 
@@ -44,14 +47,18 @@ def codes_of(answers: Iterable[Answer]) -> str:
 
 
 def outage_reason(error: BaseException) -> str:
-    """Describe an error that occurred while connecting to the server."""
+    """Describe an error that makes the mail server unusable, by its SMTP code or its class name."""
     if isinstance(error, smtplib.SMTPResponseException):
         return f"the mail server answered {codes_of([(error.smtp_code, error.smtp_error)])}"
     return f"the mail server is unreachable ({class_name(error)})"
 
 
 def receipt_for(message_id: UUID, error: Exception) -> Receipt:
-    """Return the receipt for a mail whose backend raised this error while sending it."""
+    """Return the receipt for a mail whose backend raised this error while sending it.
+
+    Its outcome is ``BROKER_DOWN`` if the server is unusable for all mail, ``REJECTED`` if the
+    server refused this mail permanently, and otherwise ``FAILED``, which leads to a retry.
+    """
     if _is_outage(error):
         return Receipt(message_id, Outcome.BROKER_DOWN, outage_reason(error))
     answers: list[Answer]

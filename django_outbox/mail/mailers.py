@@ -33,10 +33,10 @@ def defined_mailers() -> Mapping[str, Any] | None:
 
 
 def outbox_mailers() -> list[str]:
-    """Return the aliases of the entries in Django's ``MAILERS`` whose mail is stored in the outbox.
+    """Return the aliases of the entries in Django's ``MAILERS`` that use the outbox's e-mail backend.
 
-    Without that setting, the result is ``["default"]`` if the project sends mail through the
-    outbox.
+    Without that setting, ``EMAIL_BACKEND`` counts as the entry ``"default"``. If no entry uses the
+    backend, the result is ``["default"]`` if ``OUTBOX["MAIL"]`` is set, and otherwise empty.
     """
     defined = defined_mailers()
     if defined is None:

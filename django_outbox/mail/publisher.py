@@ -83,7 +83,7 @@ class MailPublisher(InProcessPublisher):
         return receipts
 
     def probe(self) -> str:
-        """Connect and log in. Return the reason if that fails, or else an empty string."""
+        """Connect to the mail server and log in. Return why that failed, or "" if it succeeded."""
         try:
             Connection(self._backend_for(self._mailer)).close()
         except ImproperlyConfiguredOutbox as error:
@@ -174,9 +174,12 @@ class MailPublisher(InProcessPublisher):
 
 
 def _store_for_refused(message: Message, content: Content, refused: Mapping[str, Answer]) -> None:
-    """Store copies of a mail for only the recipients that were refused, so that the others get no second mail.
+    """Store copies of a partly accepted mail for only the refused recipients, and log a warning.
 
-    Permanently refused recipients have their own copy, which becomes a dead message at its first attempt.
+    The other recipients thus get no second mail. Temporarily and permanently refused recipients get
+    separate copies, so that only the copy for the latter is marked as dead if the server answers in
+    the same way again. If a database, encryption or size error prevents storing the copies, they
+    are lost, and the warning says so.
     """
     __traceback_hide__ = True
     permanent = [address for address, answer in refused.items() if is_permanent(answer)]

@@ -33,10 +33,10 @@ class WebhooksConfig(AppConfig):
         outgoing.install(self)
 
     def capture(self, published: Sequence[Message]) -> list[CapturedWebhook]:
-        """Return the webhook requests that these messages cause, and mark them as sent without
-        sending.
+        """Create the webhook deliveries of these messages, and return all due webhook requests.
 
-        ``outbox.drain()`` calls this, so that the test helpers need not import this optional app.
+        The requests are recorded as successful, but are not sent. ``outbox.drain()`` calls this
+        method, so that the test helpers need not import this optional app.
         """
         from django_outbox.webhooks.outgoing.capture import capture
 

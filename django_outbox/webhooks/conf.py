@@ -59,9 +59,10 @@ class WebhookSettings:
 
 
 def webhook_settings() -> WebhookSettings:
-    """Return the parsed ``OUTBOX_WEBHOOKS`` setting.
+    """Return the parsed ``OUTBOX_WEBHOOKS`` setting, without the entries of ``"INCOMING"``.
 
-    :raises ImproperlyConfiguredOutbox: If the settings are invalid. It names every invalid key.
+    :raises ImproperlyConfiguredOutbox: If the setting is invalid. The error names every invalid
+        key.
     """
     parsed, problems = _read()
     if problems:
@@ -70,12 +71,18 @@ def webhook_settings() -> WebhookSettings:
 
 
 def settings_problems() -> list[Problem]:
-    """Return a (problem, hint) pair for each error in the settings, for system checks."""
+    """Return a (problem, hint) pair for each error in ``OUTBOX_WEBHOOKS``, for system checks.
+
+    The entries of ``"INCOMING"`` are not checked here.
+    """
     return list(_read()[1])
 
 
 def duration(value: Any) -> timedelta:
-    """Convert a timedelta or a number of seconds to a positive timedelta."""
+    """Convert a timedelta or a number of seconds to a timedelta.
+
+    Raise ``WrongValue`` for any other type, and unless it is positive and below about thirty years.
+    """
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < 10**9:

@@ -19,7 +19,7 @@ _PREFIX: Final = "whsec_"
 
 
 def new_secret() -> str:
-    """Return a secret with a random key of 32 bytes."""
+    """Return a new signing secret: ``whsec_`` followed by 32 random bytes in base64."""
     return _PREFIX + b64encode(secrets.token_bytes(32)).decode()
 
 

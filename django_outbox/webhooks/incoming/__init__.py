@@ -1,7 +1,7 @@
-"""Receive the webhooks of other services, and hand them to consumers exactly once.
+"""Receive the webhooks of other services, drop duplicates, and hand the rest to consumers.
 
-``views`` checks a request with one of the ``verifiers`` and stores it. A relay creates a delivery for each
-consumer, and ``messages`` decrypts the webhook for it. ``senders`` reads the settings.
+``views`` checks a request with one of the ``verifiers`` and stores it. A relay creates a delivery
+for each consumer, and ``messages`` decrypts the webhook for it. ``senders`` reads the settings.
 """
 
 from django_outbox.webhooks.incoming.messages import IncomingWebhook

@@ -71,8 +71,10 @@ class IncomingWebhook(Message):
 
     @property
     def unbound_id(self) -> None:
-        """Always None, because no older release has recorded webhooks in the inbox under another
-        id.
+        """Always None for an incoming webhook.
+
+        For other messages, this can be a second id under which an older release recorded them in
+        the inbox. No release has done that for webhooks.
         """
 
 
@@ -84,12 +86,13 @@ def store_webhook(
     body: str,
     headers: Mapping[str, str],
 ) -> bool:
-    """Store a verified webhook in the outbox. Return False if its event was already received.
+    """Store a verified webhook in the outbox and return True, or return False for a duplicate.
 
-    The event's id is recorded in the same transaction, so that duplicates can be recognised. Each
-    tenant, sender and account has its own ids.
+    ``event_id`` is recorded in the same transaction, so that duplicates can be recognised. Each
+    tenant, sender and account has its own ids. ``account`` is the key under which ``SECRETS_FROM``
+    returned the secret that signed the webhook, or an empty string for one of ``SECRETS``.
 
-    If another request is storing the same event, this waits for its outcome.
+    If another request is storing the same event, this function waits for its outcome.
     """
     __traceback_hide__ = True
     database, ring, message_id = database_for(outbox_alias()), keyring(), uuid7()
@@ -140,7 +143,8 @@ def store_webhook(
 def read_webhook(message: Message) -> IncomingWebhook:
     """Decrypt a webhook that is stored in the outbox, and return it as consumers receive it.
 
-    Raises ``InvalidReceivedPayload`` if it can never be decrypted, or if the view did not store it.
+    Raise ``InvalidReceivedPayload`` if the message can never be decrypted, or does not have the
+    encrypted form in which ``webhook_view()`` stores webhooks.
     """
     __traceback_hide__ = True
     if isinstance(message, IncomingWebhook):

@@ -67,7 +67,8 @@ class WebhookRequest:
     def get(self, name: str) -> str:
         """Return a top-level field of the JSON body as text.
 
-        Return an empty string if the field is missing, or is neither a string nor an integer.
+        Return an empty string if the field is missing, or is neither a string nor an integer. Raise
+        ``ValueError`` if the body is not JSON.
         """
         value = self.json.get(name) if isinstance(self.json, dict) else None
         return str(value) if type(value) in (str, int) else ""
@@ -78,8 +79,10 @@ class Verifier(ABC):
 
     Subclass it for a service that has no built-in verifier.
 
-    The view calls ``is_signed()`` with each secret, and the other methods only after one has matched. A
-    ``ValueError`` or ``LookupError`` from a method refuses the request with a 4xx status.
+    The webhook view calls ``is_signed()`` with each secret until one matches. Only then does it
+    call ``timestamp()``, ``event_id()`` and ``event_type()``. If one of these four methods raises
+    ``ValueError`` or ``LookupError``, for example because a header is missing, the view refuses the
+    request with a 4xx status.
     """
 
     max_bytes: ClassVar[int] = 5 * _MIB
@@ -123,10 +126,10 @@ class Verifier(ABC):
     def sign(
         self, body: bytes, secret: str, *, event_id: str, event_type: str, timestamp: int
     ) -> dict[str, str]:
-        """Return the HTTP headers, including the signature, that the service would send with this
-        body.
+        """Return the signature and other HTTP headers that the service would send with this body.
 
-        Only the test helper ``post_webhook()`` needs this method.
+        Only the test helper ``post_webhook()`` needs this method. It raises ``NotImplementedError``
+        unless a subclass overrides it.
         """
         raise NotImplementedError(
             f"Define {type(self).__name__}.sign() to post its webhooks in tests."
@@ -135,7 +138,8 @@ class Verifier(ABC):
     def test_body(self, payload: Any, *, event_id: str, event_type: str) -> Any:
         """Return the body that the test helper ``post_webhook()`` sends for this payload.
 
-        Override this method to add the event's id and type if the service puts them in the body.
+        By default, that is the payload itself. Override this method to add the event's id and type
+        if the service puts them in the body.
         """
         return payload
 
@@ -163,12 +167,16 @@ def _with_fields(payload: Any, **fields: str) -> Any:
 
 
 class StandardWebhooks(Verifier):
-    """The verifier for services that sign webhooks by Standard Webhooks (``v1``), such as Svix's
-    users.
+    """The verifier for services that follow the Standard Webhooks specification, as Svix does.
+
+    Only ``v1`` (HMAC) signatures are supported.
     """
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Return whether a signature of the request's id, timestamp and body matches this secret."""
+        """Return whether a signature of the request's id, timestamp and body matches this secret.
+
+        Raise ``KeyError`` if the id, timestamp or signature header is missing.
+        """
         __traceback_hide__ = True
         event_id, timestamp, signatures = self._headers(request)
         keys = [signing.key_of(secret)]
@@ -181,8 +189,9 @@ class StandardWebhooks(Verifier):
         return self._headers(request)[0]
 
     def event_type(self, request: WebhookRequest) -> str:
-        """Return the event's type, from the body's field ``type``, ``event_type``, ``eventType`` or
-        ``event``.
+        """Return the event's type from the body, or an empty string if the body has none.
+
+        The fields ``type``, ``event_type``, ``eventType`` and ``event`` are tried in that order.
         """
         return next(
             filter(None, map(request.get, ("type", "event_type", "eventType", "event"))), ""
@@ -205,7 +214,7 @@ class StandardWebhooks(Verifier):
         return signing.signed_headers([signing.key_of(secret)], event_id, timestamp, body)
 
     def test_body(self, payload: Any, *, event_id: str, event_type: str) -> Any:
-        """Return the payload for a test request, with the event's type added as ``type``."""
+        """Return the payload for a test request, with ``event_type`` as its default ``type``."""
         return _with_fields(payload, type=event_type)
 
     def _headers(self, request: WebhookRequest) -> list[str]:
@@ -220,7 +229,10 @@ class Stripe(Verifier):
     remember_for = timedelta(days=31)
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Return whether a ``v1`` signature in the header ``Stripe-Signature`` matches this secret."""
+        """Return whether a ``v1`` signature in the header ``Stripe-Signature`` matches this secret.
+
+        Raise ``LookupError`` or ``ValueError`` if the header is missing or has no valid timestamp.
+        """
         __traceback_hide__ = True
         expected = self._signature(request.body, secret, self.timestamp(request))
         return any(self.equal(expected, each) for each in self._items(request, "v1"))
@@ -244,7 +256,7 @@ class Stripe(Verifier):
         return {"Stripe-Signature": f"t={timestamp},v1={self._signature(body, secret, timestamp)}"}
 
     def test_body(self, payload: Any, *, event_id: str, event_type: str) -> Any:
-        """Return the payload for a test request, with the event's ``id`` and ``type`` added."""
+        """Return the payload for a test request, with ``id`` and ``type`` added if it lacks them."""
         return _with_fields(payload, id=event_id, type=event_type)
 
     def _signature(self, body: bytes, secret: str, timestamp: int) -> str:
@@ -274,9 +286,9 @@ class GitHub(Verifier):
     )
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Return whether the header ``X-Hub-Signature-256`` matches this secret.
+        """Return whether the header ``X-Hub-Signature-256`` has the body's signature for this secret.
 
-        The older SHA-1 signature is ignored.
+        Raise ``KeyError`` if the header is missing. The older SHA-1 signature is ignored.
         """
         __traceback_hide__ = True
         return self.equal(
@@ -334,7 +346,10 @@ class Shopify(Verifier):
     )
 
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Return whether the header ``X-Shopify-Hmac-SHA256`` matches this secret."""
+        """Return whether ``X-Shopify-Hmac-SHA256`` has the body's signature for this secret.
+
+        Raise ``KeyError`` if that header is missing.
+        """
         __traceback_hide__ = True
         return self.equal(
             self._signature(request.body, secret), request.headers["X-Shopify-Hmac-SHA256"]

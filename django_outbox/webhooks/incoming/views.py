@@ -124,7 +124,10 @@ def _read_body(request: HttpRequest, sender: Sender) -> bytes:
 
 
 def _verify(request: WebhookRequest, sender: Sender, secrets: list[tuple[str, str]]) -> str:
-    """Check the request's signature and age, and return the account whose secret has signed it."""
+    """Check the request's signature and age, and return the account whose secret has signed it.
+
+    ``secrets`` has (account, secret) pairs. Raise ``_Refused`` if either check fails.
+    """
     __traceback_hide__ = True
     try:
         for candidate, secret in secrets:

@@ -56,7 +56,7 @@ class AddressPolicy:
     """Networks that are refused even if they are public or in ``allowed``."""
 
     def allows(self, address: str) -> bool:
-        """Return whether a connection to this IP address may be made. Any other text is refused."""
+        """Return whether webhooks may be sent to this IP address. Return False for any other text."""
         try:
             parsed = ip_address(address)
         except ValueError:
@@ -68,10 +68,12 @@ class AddressPolicy:
         return any(target in network for network in self.allowed) or _is_public(parsed)
 
     def url_problem(self, url: str) -> str | None:
-        """Return a code for what is wrong with the URL, or None if it is acceptable.
+        """Return a code for what is wrong with a webhook URL, or None if it is acceptable.
 
-        The codes are ``malformed``, ``scheme`` and ``address``. Host names are not resolved here, because
-        their addresses can change. Call ``allows`` for each address at the moment of connecting.
+        The codes are ``malformed``, ``scheme`` (neither HTTPS nor permitted HTTP) and ``address``
+        (the host is ``localhost`` or an IP address, and is not allowed). Host names are not
+        resolved here, because their addresses can change. Call ``allows`` for each address when
+        connecting.
         """
         __traceback_hide__ = True
         if len(url) > MAX_URL_LENGTH or not url.isprintable() or " " in url or "\\" in url:

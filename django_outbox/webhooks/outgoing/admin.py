@@ -190,11 +190,18 @@ class EndpointAdmin(_ModelAdmin):
         css = {"all": ["django_outbox/admin.css"]}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Endpoint]:
-        """Return the endpoints from the outbox's database, without decrypting anything."""
+        """Return the active tenant's endpoints, or all endpoints if no tenant is active.
+
+        Their encrypted columns are deferred.
+        """
         return _visible_endpoints().order_by(*self.ordering)
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """Return the list's columns, with the owner's model and the tenant if they tell owners apart."""
+        """Return the columns of the list of endpoints.
+
+        ``owner_model`` is included if an event type declares one. ``tenant`` is included if the
+        project has tenants and none is active.
+        """
         return (
             *self.list_display[:1],
             *["owner_model"] * any(owner_models()),
@@ -235,7 +242,7 @@ class EndpointAdmin(_ModelAdmin):
         )
 
     def get_form(self, request: HttpRequest, obj: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Return the form, without the URL if the page does not show it."""
+        """Return the form class, without the URL field if the user may not change the endpoint's URL."""
         form = super().get_form(request, obj, *args, **kwargs)
         if obj is not None and not self._may_change_url(request, obj):
             form.base_fields.pop("url", None)
@@ -301,20 +308,24 @@ class EndpointAdmin(_ModelAdmin):
 
     @admin.display(description=_("host"))
     def host(self, endpoint: Endpoint) -> str:
-        """Return the host of the URL. The rest may contain a token."""
+        """Return only the host of the endpoint's URL, because the rest may contain a token."""
         return urlsplit(str(endpoint.url)).hostname or ""
 
     @admin.display(description=_("waiting events"))
     def waiting(self, endpoint: Endpoint) -> str:
-        """Return the number of events that wait to be sent to the endpoint, including retries."""
+        """Return the number of the endpoint's pending deliveries as text, up to "10,000+".
+
+        Retries are included. Deliveries that are blocked by an earlier event of their aggregate are
+        not.
+        """
         return _counted(pending_deliveries(endpoint.pk))
 
     @admin.display(description=_("missed events"))
     def missed(self, endpoint: Endpoint) -> str:
-        """Return the number of events that the endpoint did not receive and that are no longer
-        retried.
+        """Return the number of the endpoint's dead deliveries as text, up to "10,000+".
 
-        They are sent only if somebody replays them.
+        The endpoint did not receive these events, and gets them only if somebody replays or resends
+        them.
         """
         return _counted(Delivery.objects.dead().filter(destination_id=endpoint.pk))
 
@@ -468,18 +479,24 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
         return _may(request, "operate")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Attempt]:
-        """Return the attempts from the outbox's database."""
+        """Return the attempts of the active tenant's endpoints, or all if no tenant is active."""
         attempts, tenant = Attempt.objects.using(outbox_alias()).defer("response"), current_tenant()
         return attempts if tenant is None else attempts.filter(endpoint__tenant=tenant)
 
     def get_fields(self, request: HttpRequest, obj: Attempt | None = None) -> Any:
-        """Return the list's columns, and the response if the user may see it."""
+        """Return the fields of an attempt's page: the list's columns and the endpoint's response.
+
+        The response is left out unless the user has the permission ``reveal_endpoint``.
+        """
         return (*self.list_display, *["response"] * _may(request, "reveal"))
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Attempt], search_term: str
     ) -> tuple[QuerySet[Attempt], bool]:
-        """Return the attempts for one message id."""
+        """Return the attempts whose message id is the search term, and False for "no duplicates".
+
+        An empty term matches all attempts, and any other term that is not a UUID matches none.
+        """
         if not search_term.strip():
             return queryset, False
         try:
@@ -496,16 +513,18 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
 
     @admin.display(description=_("duration"))
     def milliseconds(self, attempt: Attempt) -> str:
-        """Return the duration in milliseconds."""
+        """Return the duration of the request as text, such as "120 ms"."""
         return gettext("%(number)s ms") % {"number": f"{attempt.duration * 1000:,.0f}"}
 
     @admin.action(
         description=_("Resend the events of the selected attempts"), permissions=["operate"]
     )
     def resend(self, request: HttpRequest, queryset: QuerySet[Attempt]) -> None:
-        """Send the event of each selected attempt to its endpoint again.
+        """Queue the event of each selected attempt to be sent to its endpoint again.
 
-        An event is sent only once to an endpoint, even if several of its attempts are selected.
+        An event is queued only once for an endpoint, even if several of its attempts are selected.
+        Disabled endpoints and events that are no longer stored are skipped. If more than 500
+        attempts are selected, nothing is queued and an error is shown.
         """
         rows = list(queryset.values_list("endpoint_id", "message_id")[: _MOST_RESENT + 1])
         pairs = set(rows)

@@ -41,7 +41,10 @@ class BulkReplay(BulkAction):
         super().__init__(admin, request, "webhooks.replay")
 
     def begin(self, endpoint: Endpoint, period: dict[str, Any]) -> HttpResponse:
-        """Start the replay with the cleaned data of a ``ReplayForm``.
+        """Start to replay the endpoint's events, and return a redirect.
+
+        It leads to the endpoint's page if the replay is already complete, and otherwise to the
+        progress page. ``period`` is the cleaned data of a ``ReplayForm``.
 
         :raises ValidationError: If the endpoint is disabled, or the period is not valid.
         """
@@ -72,7 +75,11 @@ class BulkReplay(BulkAction):
         return may_operate and self.admin.has_view_permission(self.request)
 
     def work(self, step: Step) -> bool:
-        """Make the next chunks of deliveries due again, and return whether the replay is complete."""
+        """Make the deliveries to replay due again, a chunk at a time, until the step's time is up.
+
+        Return whether the replay is complete. Raise ``OutboxError`` if the endpoint has been
+        deleted or disabled.
+        """
         endpoint = self.admin.get_object(self.request, str(step.plan["endpoint"]))
         if endpoint is None:
             raise OutboxError(gettext("The endpoint has been deleted."))

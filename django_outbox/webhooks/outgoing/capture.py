@@ -48,10 +48,10 @@ class CapturedWebhook:
 
 
 def capture(published: Sequence[Message]) -> list[CapturedWebhook]:
-    """Return the webhook requests that are due after publishing these messages, without sending
-    them.
+    """Create the webhook deliveries of these messages, and return all due webhook requests.
 
-    The messages' deliveries are created first. Every due delivery is then recorded as successful.
+    The requests are recorded as successful, but are not sent. As in production, the deliveries of a
+    paused endpoint wait, and those of a disabled endpoint are marked as dead.
     """
     if not declared_events():
         return []

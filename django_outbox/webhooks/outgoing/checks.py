@@ -29,14 +29,21 @@ def register() -> None:
 
 
 def check_sending(**kwargs: Any) -> list[checks.CheckMessage]:
-    """Check that events which have opted in to webhooks can reach their endpoints."""
+    """Check that the events declared with ``@webhook_event`` can reach their endpoints.
+
+    Nothing is reported while ``OUTBOX`` or ``OUTBOX_WEBHOOKS`` is invalid. Other checks report
+    that.
+    """
     if conf.settings_problems() or settings_problems():
         return []
     return [*_declarations(), *(_sending() if webhook_publishers() else ())]
 
 
 def check_address_policy(**kwargs: Any) -> list[checks.CheckMessage]:
-    """Warn of settings that are meant for development, because they let customers reach private addresses."""
+    """Warn if webhooks may be sent over plain HTTP, to loopback or to a cloud's metadata service.
+
+    This is a deployment check. It applies only if a webhook publisher is configured.
+    """
     if conf.settings_problems() or settings_problems() or not webhook_publishers():
         return []
     settings = webhook_settings()

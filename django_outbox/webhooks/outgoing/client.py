@@ -124,7 +124,10 @@ class Client:
         return self._url[1]
 
     def _guarded_socket(self, address: tuple[Any, ...]) -> socket.socket:
-        """Return the socket for a connection to this address, unless the policy refuses the address."""
+        """Return an unconnected socket for this result of ``getaddrinfo()``.
+
+        Raise ``PermissionError`` if webhooks may not be sent to its IP address.
+        """
         family, kind, protocol, _, (host, *_) = address
         if not self._policy.allows(host):
             raise PermissionError(errno.EACCES, "The address is not allowed for webhooks")

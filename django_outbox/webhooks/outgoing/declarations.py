@@ -40,7 +40,10 @@ class Declaration(NamedTuple):
 
 
 class OwnerKey(NamedTuple):
-    """An owner as the columns of ``Endpoint`` store it. Both are empty for the tenant itself."""
+    """The values of the columns ``owner_model`` and ``owner`` of ``Endpoint`` for one owner.
+
+    Both are empty if the owner is ``TENANT``.
+    """
 
     owner_model: str
     owner: str
@@ -148,7 +151,12 @@ def forget_webhook_event(topic: str, version: int) -> None:
 
 
 def owner_of(message: Message, tenant: str) -> OwnerKey | None:
-    """Return the owner whose endpoints may receive the message, or None if it must not be sent."""
+    """Return the owner whose webhook endpoints may receive the message.
+
+    ``tenant`` is the message's tenant, or an empty string. Return None if the event type has no
+    ``@webhook_event``, if the payload's owner field holds no valid id, or if the owner is
+    ``TENANT`` and the message has no tenant.
+    """
     __traceback_hide__ = True
     declared = _declared.get((message.topic, message.schema_version))
     if declared is None:

@@ -38,10 +38,11 @@ class Job(NamedTuple):
 
 
 class Channel:
-    """The queue of requests to one webhook endpoint, with its current concurrency and rate limit.
+    """The in-memory queue of requests to one webhook endpoint, with its concurrency and rate limit.
 
-    It starts with one request at a time, and allows one more after each success. An endpoint that does not answer
-    therefore occupies a single connection.
+    It starts with one request at a time, so an endpoint that does not answer occupies a single
+    connection. Each success allows one more, up to the endpoint's ``max_concurrency``, and each
+    failure halves the number.
     """
 
     def __init__(self, target: Target) -> None:
@@ -115,9 +116,10 @@ class Dispatcher:
         self._loop.close()
 
     def _limit(self, channel: Channel) -> int:
-        """Return how many requests to this endpoint may be in flight at once.
+        """Return how many requests to this endpoint may be in flight at once, which is at least 1.
 
-        The sender's total concurrency is shared equally between the busy endpoints.
+        That is the channel's own limit or, if it is smaller, an equal share of ``CONCURRENCY``
+        among the endpoints whose limit has grown above 1.
         """
         share = self._settings.concurrency // max(len(self._growing), 1)
         return min(channel.window, max(share, 1))
@@ -127,7 +129,11 @@ class Dispatcher:
             channel.tasks.add(self._loop.create_task(self._work(channel)))
 
     async def _work(self, channel: Channel) -> None:
-        """Send an endpoint's queued requests one after another, until none is left or it must stop."""
+        """Send an endpoint's queued requests one after another, and append to ``results``.
+
+        Stop early if the channel is halted, its lease is about to expire, or it has more requests
+        in flight than its limit allows.
+        """
         target = channel.target
         try:
             while channel.queue and len(channel.tasks) <= self._limit(channel):

@@ -1,7 +1,8 @@
-"""The functions with which a project manages endpoints.
+"""The functions with which a project manages the endpoints of outgoing webhooks.
 
-They use the outbox's database, and take part in the caller's transaction if there is one. That transaction
-never locks the endpoint's ``Destination`` row, because relays and senders would wait for it: such work follows the commit.
+They use the outbox's database, and take part in the caller's transaction if there is one. Changes
+to an endpoint's existing ``Destination`` row are made only after the commit, because relays and
+senders would otherwise wait for that row's lock.
 """
 
 from __future__ import annotations
@@ -105,7 +106,12 @@ def create_endpoint(
 def endpoints_of(owner: Model | str | int | UUID | Owner) -> QuerySet[Endpoint]:
     """Return the endpoints of one owner in the active tenant.
 
-    Look up the endpoint that a customer asks for in this queryset, so that it cannot be somebody else's.
+    Look up the endpoint that a customer asks for in this queryset, so that it cannot be somebody
+    else's.
+
+    :param owner: The owner, in the form that was passed to ``create_endpoint``.
+    :raises ValidationError: If ``owner`` is not a saved model instance, an id or ``TENANT``, or is
+        ``TENANT`` while no tenant is active.
     """
     endpoints = Endpoint.objects.using(outbox_alias()).filter(tenant=current_tenant() or "")
     return endpoints.filter(**owner_key(owner)._asdict()).order_by("pk")
@@ -130,7 +136,7 @@ def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
 
 
 def delete_endpoint(endpoint: Endpoint) -> None:
-    """Delete the endpoint, the events that wait for it, and its attempts."""
+    """Delete the endpoint and then, after the commit, its deliveries and its logged attempts."""
     alias = outbox_alias()
     with database_for(alias).transaction():
         Endpoint.objects.using(alias).filter(pk=endpoint.pk).only("pk").delete()
@@ -160,7 +166,10 @@ def rotate_secret(
 
 
 def pause_endpoint(endpoint: Endpoint) -> bool:
-    """Stop sending to an active endpoint, and let its events wait. Return whether it was active."""
+    """Stop sending to an active endpoint, and let its events wait until it is resumed.
+
+    Return True, or return False and change nothing if the endpoint is paused or disabled.
+    """
     return _set_state(endpoint, EndpointState.PAUSED, only_from=[EndpointState.ACTIVE])
 
 
@@ -209,9 +218,12 @@ def send_test_event(endpoint: Endpoint) -> UUID:
 
 
 def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
-    """Send one event to the endpoint again, under the same id. An event that waits for a retry is sent now.
+    """Queue one event to be sent to the endpoint again, under the same id.
 
-    :returns: False if the event was never meant for this endpoint, or is no longer stored.
+    An event that waits for a retry becomes due at once. A paused endpoint gets the event when it is
+    resumed.
+
+    :returns: True, or False if the event was never meant for this endpoint or is no longer stored.
     :raises ValidationError: If the endpoint is disabled, or ``message_id`` is not a UUID.
     """
     delivery = _deliveries(endpoint).filter(message_id=message_id)
@@ -230,15 +242,18 @@ def replay_events(
     until: datetime | None = None,
     include_delivered: bool = False,
 ) -> int:
-    """Send the events that the endpoint missed in a period, and return their number.
+    """Queue the events that the endpoint missed in a period for sending, and return their number.
 
-    An event is missed if the endpoint was disabled or all attempts failed. It is kept for ``REPLAY_RETENTION``.
+    An event is missed if the endpoint was disabled or all attempts failed. A missed event is kept
+    for ``REPLAY_RETENTION``.
 
     :param endpoint: The endpoint.
-    :param since: The start of the period in which the events were published. By default there is no limit.
+    :param since: The start of the period in which the events were published. By default there is no
+        limit.
     :param until: The end of that period, exclusive. By default there is no limit.
     :param include_delivered: Also send the delivered events again, if they are still stored.
-    :raises ValidationError: If the endpoint is disabled, or the period ends before it starts.
+    :raises ValidationError: If the endpoint is disabled, or the period does not end after it
+        starts.
     """
     deliveries = replayable(endpoint, since=since, until=until, include_delivered=include_delivered)
     with replaying_to(endpoint):
@@ -268,7 +283,11 @@ def replayable(
 
 
 def replaying_to(endpoint: Endpoint) -> AbstractContextManager[None]:
-    """Return a context manager that refuses a disabled endpoint, and wakes the senders after its block."""
+    """Return a context manager for code that makes the endpoint's deliveries due again.
+
+    Entering it raises ``ValidationError`` if the endpoint is disabled. After the block has
+    succeeded and any open transaction has committed, the sending processes are notified.
+    """
     return _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED)
 
 

@@ -1,4 +1,7 @@
-"""The row that outgoing webhooks add to the flow on the dashboard, in ``outbox_stats`` and in the metrics."""
+"""The figures of outgoing webhooks for the dashboard, ``outbox_stats`` and the metrics.
+
+They form one row of the *flow* table, which shows the backlog and the rates at each stage.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,11 @@ _MOST_ATTEMPTS: Final = 100_000
 
 
 def flow_row(name: str, database: str, oldest: timedelta) -> FlowRow:
-    """Return the figures of all endpoints together, with one query that reads a limited number of rows."""
+    """Return the backlog, retries, dead deliveries and request rates of all endpoints together.
+
+    One query in the database with the alias ``database`` counts them, each up to a limit. ``name``
+    and ``oldest``, the longest waiting time, are copied into the result.
+    """
     endpoints = Destination.objects.using(database).filter(kind=KIND)
     is_webhook = Q(destination_id__in=endpoints.values("pk"))
     deliveries = Delivery.objects.using(database).order_by()
@@ -58,7 +65,7 @@ def flow_row(name: str, database: str, oldest: timedelta) -> FlowRow:
 
 
 def _count_among(rows: QuerySet[Any], condition: Q, most: int) -> list[ScalarQuery]:
-    """Return two queries, which count the first rows and those among them that match."""
+    """Return queries that count up to ``most`` rows, and those among them that meet ``condition``."""
     matches = Case(When(condition, then=True), default=False, output_field=BooleanField())
     flagged = rows.annotate(is_match=matches).values("is_match")[:most]
     return [ScalarQuery(rows.values("id")[:most]), ScalarQuery(flagged, where="is_match")]

@@ -74,7 +74,7 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
             self.fields["owner_model"] = _owner_model_field()
 
     def clean_owner(self) -> str:
-        """Require an owner, unless the endpoint can belong to the active tenant."""
+        """Return the owner's id. It may be empty only if a tenant is active, which is then the owner."""
         owner: str = self.cleaned_data["owner"]
         if not owner and current_tenant() is None:
             raise ValidationError(forms.Field.default_error_messages["required"], "required")

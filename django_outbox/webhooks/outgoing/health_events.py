@@ -41,7 +41,10 @@ class EndpointHealth:
 
 
 def register_event_types() -> None:
-    """Register the event types, so that they are documented and pass ``REQUIRE_EVENT_TYPES``."""
+    """Register the event types ``webhook-endpoint.failing``, ``.disabled`` and ``.recovered``.
+
+    They then appear in the AsyncAPI document, and are accepted under ``REQUIRE_EVENT_TYPES``.
+    """
     for topic in TOPICS.values():
         event_type(topic)(EndpointHealth)
 
@@ -49,11 +52,11 @@ def register_event_types() -> None:
 def announce(
     endpoint_id: int, owner: OwnerKey, tenant: str, change: Change, health: Health
 ) -> None:
-    """Log that an endpoint is failing, was disabled or has recovered, and enqueue an event about
-    it.
+    """Log that an endpoint is failing, was disabled or has recovered, and enqueue an event about it.
 
-    The event is written in the current transaction and in the endpoint's tenant, unless
-    ``HEALTH_EVENTS`` is off.
+    The event is written in the current transaction and in the endpoint's tenant. If
+    ``HEALTH_EVENTS`` is off, no event is written. If the outbox refuses the event or the tenant is
+    unknown, that is logged and not raised.
     """
     extra = {"endpoint_id": endpoint_id}
     if change is Change.RECOVERED:

@@ -58,7 +58,7 @@ class Result:
 
     @property
     def summary(self) -> str:
-        """The error in a few characters, such as ``HTTP 503`` or ``timeout``."""
+        """The HTTP status, such as ``HTTP 503``, or without one the error, such as ``timeout``."""
         return f"HTTP {self.status}" if self.status is not None else str(self.error)
 
 
@@ -70,7 +70,10 @@ def error_of_status(status: int) -> ErrorClass | None:
 
 
 def read_retry_after(header: str, now: float, most: timedelta) -> float:
-    """Convert a ``Retry-After`` header to seconds between 0 and ``most``. An invalid header gives 0."""
+    """Convert a ``Retry-After`` header to seconds between 0 and ``most``. An invalid header gives 0.
+
+    If the header is a date, the seconds are counted from the Unix time ``now``.
+    """
     header = header.strip()
     try:
         if header.isascii() and header.isdigit():
@@ -86,9 +89,11 @@ def read_retry_after(header: str, now: float, most: timedelta) -> float:
 def next_delay(
     attempts: int, result: Result, delays: Sequence[timedelta], jitter: float
 ) -> timedelta | None:
-    """Return the delay after a delivery's failed attempt, or None if that was its last attempt.
+    """Return the delay before a failed webhook is retried, or None if it must not be retried.
 
-    ``jitter`` is a random number from 0 to 1. It lengthens the scheduled delay by up to a tenth.
+    ``attempts`` includes the failed attempt, and selects the delay from ``delays``. There is no
+    retry once these are used up, or after HTTP 410. ``jitter`` is a random number from 0 to 1 that
+    lengthens the delay by up to a tenth. A longer ``Retry-After`` takes precedence.
     """
     if attempts > len(delays) or result.status == GONE:
         return None
@@ -98,8 +103,12 @@ def next_delay(
 def endpoint_wait(result: Result, failures: int, delays: Sequence[timedelta]) -> float:
     """Return for how many seconds the whole endpoint gets no request after a failed one.
 
-    ``failures`` is the number of failures in a row, including this one. An error status such as 400 or 500 may
-    concern only one event, so it does not hold back the others for long.
+    ``failures`` is the number of failures in a row, including this one. If the endpoint did not
+    answer, is overloaded or is gone, the wait doubles with each failure, from 1 to 60 seconds.
+    Another status, such as 400 or 500, may concern only one event, so the wait is 0, or 1 second
+    from the tenth failure on.
+
+    The longest of the retry ``delays`` limits the wait. A longer ``Retry-After`` takes precedence.
     """
     if result.status is None or result.status in _OVERLOADED or result.status == GONE:
         wait = min(2.0 ** min(failures - 1, 10), _LONGEST_WAIT)
@@ -137,6 +146,9 @@ def health_after(
     disable_after: timedelta,
 ) -> tuple[Health, list[tuple[Change, Health]]]:
     """Apply the results of requests, in order, to an endpoint's record of failures.
+
+    An endpoint is failing once its requests have failed without a success for ``failing_after``. It
+    is disabled after ``disable_after`` or an HTTP 410, and later results are then ignored.
 
     Return the new record, and the list of changes to announce: failing, disabled or recovered. Each
     change comes with the record that its event should report.

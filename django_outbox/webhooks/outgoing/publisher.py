@@ -57,7 +57,11 @@ class WebhookPublisher(InProcessPublisher):
         self._drops = options.get(_OPTION) == "confirm"
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Create the deliveries of all messages in one transaction, in the order of the messages."""
+        """Create the messages' deliveries in one transaction, and return a receipt for each message.
+
+        A message whose event type has no ``@webhook_event`` gets no delivery. If the type had that
+        decorator when ``migrate`` last ran, the message is postponed for a relay with newer code.
+        """
         others = {(each.topic, each.schema_version) for each in messages} - declared_events()
         try:
             stored = DeclaredEvent.objects.using(fan_out_alias()).values_list("topic", "version")
@@ -125,7 +129,8 @@ def create_deliveries(messages: Sequence[Message]) -> None:
 def new_delivery(endpoint_id: int, message: Message, *, is_ordered: bool) -> NewDelivery:
     """Return an unsaved delivery of the message to a webhook endpoint.
 
-    Even if it is ordered, it does not block later deliveries once it is dead.
+    If ``is_ordered`` is true and the message is ordered too, the delivery waits for earlier
+    deliveries of its aggregate. Once it is dead, it does not block later ones.
     """
     key = None
     if is_ordered and message.is_ordered:

@@ -73,7 +73,10 @@ def record(store: DeliveryStore, sent: Sequence[Sent], unhealthy: set[int]) -> l
 
 
 def record_missed(store: DeliveryStore, endpoint_id: int) -> None:
-    """Mark some open deliveries of a disabled endpoint as dead, so that they wait for a replay."""
+    """Mark one batch of a disabled endpoint's pending and blocked deliveries as dead.
+
+    They are then sent only if somebody replays them. A large backlog needs several calls.
+    """
     database = store.database
     deliveries = Delivery.objects.using(database.alias)
     blocked = deliveries.blocked().filter(destination_id=endpoint_id, ordering_key__isnull=False)
@@ -98,7 +101,10 @@ def record_missed(store: DeliveryStore, endpoint_id: int) -> None:
 
 
 def record_unreadable(store: DeliveryStore, ids: Collection[int]) -> None:
-    """Note on the endpoints that their URL or secrets cannot be decrypted. Skip those that are being changed."""
+    """Set ``last_error`` to ``"unreadable"`` on endpoints whose URL or secrets cannot be decrypted.
+
+    Endpoints that another transaction has locked are skipped.
+    """
     endpoints = Endpoint.objects.using(store.database.alias)
     with store.database.transaction():
         free = endpoints.filter(pk__in=ids).select_for_update(skip_locked=True)

@@ -1,11 +1,13 @@
-"""Which endpoints have work, and which sender serves each of them.
+"""Track which webhook endpoints have due deliveries, and which sender has leased each endpoint.
 
-``Destination.due_at`` is an index over the deliveries, so that a sender finds work without reading the rows of idle
-endpoints. Whoever creates or reopens deliveries calls ``mark_due`` afterwards, and a sender computes the column again
-when it releases the endpoint. Both lock the destination's row, so a new delivery is seen by at least one of them.
+``Destination.due_at`` says when an endpoint next has work, so that a sender need not read the
+deliveries of idle endpoints. Whoever creates or requeues deliveries calls ``mark_due`` afterwards,
+and a sender computes the column again when it releases the endpoint. Both lock the destination's
+row, so a new delivery is seen by at least one of them.
 
-A project's transaction may lock an ``Endpoint`` row for any length of time, so relays and senders never wait for that
-row. They wait for the ``Destination`` row, which only their own short transactions lock.
+A project's transaction may lock an ``Endpoint`` row for any length of time, so relays and senders
+never wait for that row. They wait for the ``Destination`` row, which only their own short
+transactions lock.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _DUE_NOW: Final = Case(When(due_at__lt=DatabaseNow(), then=F("due_at")), default
 
 
 def pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
-    """Return an endpoint's pending deliveries in the order of the index that claims use."""
+    """Return an endpoint's pending deliveries, earliest due time first. Blocked ones are left out."""
     return Delivery.objects.filter(
         destination_id=endpoint_id, status=DeliveryStatus.PENDING, queue="", niceness=0
     ).order_by("available_at")
@@ -63,7 +65,7 @@ class Schedule:
         self._destinations = Destination.objects.using(self._database.alias)
 
     def mark_due(self, ids: Collection[int], *, ends_wait: bool = False) -> None:
-        """Tell the senders that these endpoints have deliveries to look at.
+        """Mark the endpoints with these ids as due now, and wake the sending processes.
 
         With ``ends_wait``, the endpoints also stop waiting after a failure or for their rate limit.
         """
@@ -79,9 +81,10 @@ class Schedule:
             self._database.retrying(mark)
 
     def sweep(self) -> None:
-        """Find the endpoints whose deliveries were reopened without ``mark_due``, as a replay of a message does.
+        """Call ``mark_due`` for endpoints that have due deliveries but are not marked as due.
 
-        Also finish the deletion of endpoints, in case the process that deleted one ended right after its commit.
+        That happens, for example, after a message is replayed. Also delete the remaining rows of
+        deleted endpoints, in case the process that deleted one ended right after its commit.
         """
         destinations = self._destinations.filter(kind=KIND)
         with self._database.transaction() as cursor:
@@ -121,9 +124,11 @@ class Schedule:
         self._database.retrying(delete)
 
     def due(self) -> QuerySet[Endpoint]:
-        """Return the endpoints that have due deliveries and no active lease, longest waiting first.
+        """Return the endpoints that are marked as due and are not leased, longest waiting first.
 
-        Paused endpoints, and those that must wait after a failure, are left out.
+        Paused endpoints are left out, and so are active ones that must wait after a failure or for
+        their rate limit. Disabled endpoints are included, so that their deliveries get marked as
+        dead.
         """
         waiting = self._endpoints.filter(
             _HAS_NO_SENDER, _MAY_SEND | _DISABLED, destination__due_at__lte=DatabaseNow()

@@ -185,7 +185,11 @@ class Sender:
             notify(webhooks_attempted, attempts=attempts)
 
     def _keep_leases(self) -> None:
-        """Renew the leases, and halt the endpoints that were changed, deleted or taken over."""
+        """Renew the leases on endpoints and deliveries, if it is time to do so.
+
+        Also stop starting requests to endpoints that were changed, deleted or leased by another
+        sender.
+        """
         now = monotonic()
         is_renewing = now >= self._renew_at
         if not self._turns or not (is_renewing or now >= self._watch_at):
@@ -206,10 +210,11 @@ class Sender:
             self._renew_at = now + self._slack / 3
 
     def _halt(self, *, everything: bool) -> None:
-        """Release the queued deliveries of the endpoints that this sender should stop serving.
+        """Stop starting requests to some endpoints, and release their claimed but unsent deliveries.
 
-        That is the case if an endpoint was changed, must wait after a failure, or should make room
-        for others. With ``everything``, it applies to all endpoints.
+        This applies to an endpoint that was changed, must wait after a failure or for its rate
+        limit, or should make room for others. With ``everything``, it applies to all leased
+        endpoints.
         """
         now, is_full = monotonic(), len(self._turns) >= self._settings.concurrency
         for turn in self._turns.values():
@@ -262,7 +267,7 @@ class Sender:
             self._begin(due)
 
     def _choose(self) -> tuple[list[int], bool]:
-        """Return the ids of the endpoints to lease next, and whether to look again at once."""
+        """Return the ids of the due endpoints to lease next, and whether more of them may be due."""
         room = min(self._settings.concurrency - len(self._turns), _NEW_TURNS)
         if room <= 0:
             return [], False
@@ -280,7 +285,11 @@ class Sender:
         return chosen, len(found) == room
 
     def _begin(self, ids: list[int]) -> None:
-        """Lease these endpoints, and start sending to each one that is active and can be decrypted."""
+        """Lease these endpoints, and start sending to each one that is active and can be decrypted.
+
+        The others are released again, after a batch of a disabled endpoint's deliveries has been
+        marked as dead.
+        """
         leased_at, leased = monotonic(), self._schedule.acquire(ids, self._lease)
         targets, errors = read_targets(leased)
         waits = dict.fromkeys(errors, KEY_WAIT.total_seconds())

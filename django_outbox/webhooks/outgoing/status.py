@@ -63,9 +63,10 @@ class WebhookStatus(StatusExtension):
     """
 
     def extend(self, stats: Stats, database: str) -> Stats:
-        """Return the statistics with the endpoint counts and waiting times added to ``extra``.
+        """Return a copy of the statistics with the figures of outgoing webhooks added.
 
-        They are returned unchanged if the project sends no webhooks.
+        ``extra`` gets the endpoint counts and waiting times, and ``flow`` gets a row for the
+        deliveries. The statistics are returned unchanged if the project sends no webhooks.
         """
         if not webhook_publishers() or not has_table(Endpoint, database):
             return stats
@@ -98,15 +99,17 @@ class WebhookStatus(StatusExtension):
         return replace(stats, flow=flow, extra={**stats.extra, _KEY: figures})
 
     def diagnose(self, stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-        """Report if no process is sending webhooks, sending is slow, or endpoints are failing or
-        disabled.
+        """Yield a diagnosis for each problem with outgoing webhooks.
+
+        The problems are that no process is sending, that sending is slow, and that endpoints are
+        failing, paused, cannot be decrypted, or were disabled automatically within the last day.
         """
         if (figures := stats.extra.get(_KEY)) is not None:
             yield from _of_senders(figures, limits)
             yield from _of_endpoints(figures.endpoints)
 
     def pauses(self, database: str) -> Iterator[Diagnosis]:
-        """Report the paused endpoints."""
+        """Yield one diagnosis with the number of paused endpoints, or nothing if none is paused."""
         if webhook_publishers() and has_table(Endpoint, database):
             yield from _of_paused(
                 Endpoint.objects.using(database).filter(_STATES["paused"]).count()

@@ -70,7 +70,10 @@ class Turn:
             self._may_unblock, self._is_drained = True, False
 
     def take_back(self) -> list[ClaimedDelivery]:
-        """Start no more requests, and return the deliveries that the caller has to release."""
+        """Start no more requests to the endpoint, and return the claimed deliveries not yet started.
+
+        The caller has to release them.
+        """
         return [self.held.pop(job.delivery.id) for job in self.channel.take_back()]
 
     def refill(self) -> None:

@@ -68,7 +68,11 @@ def owner_key(owner: Any) -> OwnerKey:
 
 
 def _owner(value: Any) -> OwnerKey:
-    """Return the owner's columns, unless no event could ever reach an endpoint of this owner."""
+    """Convert an owner to the columns of ``Endpoint``, as ``owner_key`` does.
+
+    Also raise ``ValidationError`` if no ``@webhook_event`` has this kind of owner, which is the
+    instance's model or a plain id. ``TENANT`` is exempt from that check.
+    """
     key, known = owner_key(value), owner_models()
     if value is TENANT or key.owner_model in known:
         return key

@@ -21,7 +21,10 @@ from django_outbox.relay.process import stop_on_signals
 
 
 class Command(ProcessCommand):
-    """Sends until SIGTERM or SIGINT, and then waits for the requests in flight."""
+    """Sends outgoing webhooks until SIGTERM or SIGINT or, with ``--once``, until none is due.
+
+    Requests in flight then get up to ``SHUTDOWN_TIMEOUT`` to finish.
+    """
 
     help = (
         "Sends webhooks to their endpoints until it receives SIGTERM or SIGINT. You can run any number"
