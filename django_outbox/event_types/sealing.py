@@ -322,7 +322,7 @@ def personal_members(topic: str, holder: list[Any]) -> list[Member]:
     }
     found |= {member.pointer: member for member in sealed_members(holder[0])}
     outermost: list[Member] = []
-    for pointer in sorted(found):
+    for pointer in sorted(found, key=lambda pointer: pointer.split("/")):
         if not outermost or not pointer.startswith(f"{outermost[-1].pointer}/"):
             outermost.append(found[pointer])
     return outermost

@@ -16,6 +16,7 @@ from django_outbox.databases import database_for
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled, UnknownKey
 from django_outbox.event_types import event_type, upcasts
 from django_outbox.event_types.registry import forget_event_type, forget_upcaster
+from django_outbox.event_types.sealing import personal_members
 from django_outbox.exceptions import (
     InvalidPayload,
     InvalidReceivedPayload,
@@ -392,3 +393,13 @@ def test_a_mask_in_place_of_what_was_always_sealed_is_set_aside(database):
     event_type(TOPIC)(type("ByHand", (), {"schema": schema}))
     with pytest.raises(InvalidReceivedPayload):
         handled(Message(id=uuid4(), topic=TOPIC, body='{"pin": null}'))
+
+
+def test_a_field_inside_a_personal_field_is_not_listed_whatever_its_neighbours_are_called():
+    personal = {"x-gdpr-sensitive": True}
+    inner = {"type": "object", "properties": {"x": personal}}
+    for version, fields in ((2, {"a": inner, "a-b": personal}), (3, {"a": personal})):
+        schema = {"type": "object", "properties": fields}
+        event_type(TOPIC, version=version)(type("Registered", (), {"schema": schema}))
+    found = personal_members(TOPIC, [{"a": {"x": 1}, "a-b": 2}])
+    assert [each.pointer for each in found] == ["/a", "/a-b"]
