@@ -41,7 +41,7 @@ class SourcePauses:
         if paused is not self._paused:
             before, self._paused = self._queues(self._paused), paused
             queues = self._queues(paused)
-            if self._skipping is None:
+            if self._skipping is None or not self._source.queues:
                 self._stops_worker = bool(queues)
             else:
                 self._stops_worker = len(queues) == len(self._source.queues)

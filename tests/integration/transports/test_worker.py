@@ -11,6 +11,7 @@ from django.db import connection
 
 from django_outbox.consumers import Consumer, process_once
 from django_outbox.exceptions import PostponeMessage, RejectMessage
+from django_outbox.models import Pause
 from django_outbox.transports import (
     InMemorySource,
     SourceMisconfigured,
@@ -19,6 +20,7 @@ from django_outbox.transports import (
     decode,
     encode,
 )
+from django_outbox.transports.pausing import SourcePauses
 from tests.support.messages import received
 from tests.testapp.models import LedgerEntry
 
@@ -264,3 +266,15 @@ def test_an_item_that_is_not_due_goes_back_to_its_source():
     source = filled(Annotating(due_at=datetime.now(UTC) + timedelta(days=2)), 1)
     assert drain(source, ledger()) == 0
     assert (booked(), len(source)) == ([], 1)
+
+
+def test_a_source_that_skips_queues_but_names_none_is_stopped_only_by_a_pause(database):
+    class Skipping(InMemorySource):
+        def skip_queues(self, names):
+            raise AssertionError(names)
+
+    pauses = SourcePauses(Skipping(), [Consumer(name="ledger", handler=print)])
+    assert not pauses.stop_worker()
+    Pause.objects.create(kind="consumer", name="ledger")
+    pauses.forget()
+    assert pauses.stop_worker()
