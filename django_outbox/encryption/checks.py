@@ -156,7 +156,7 @@ def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
         hint = "The keyring cannot be used until you fix this."
         if error.cause != "unreachable":
             hint += " To generate a new key, run: manage.py outbox_keys generate"
-        return [_message(_KEYRING_ERRORS[error.cause], f"Keyring {error}", hint)]
+        return [_message(_KEYRING_ERRORS.get(error.cause, "E002"), f"Keyring {error}", hint)]
     except EncryptionError as error:
         return [_message("E001", str(error), "See docs/reference/encryption.md.")]
     rings.append(ring)
@@ -176,7 +176,7 @@ def _check_topic_keys(*, local: bool) -> Iterator[CheckMessage]:
             load_topic_keys(provider, topic)
         except EncryptionError as error:
             cause = getattr(error, "cause", "form")
-            number = "W002" if cause == "empty" else _KEYRING_ERRORS[cause]
+            number = "W002" if cause == "empty" else _KEYRING_ERRORS.get(cause, "E002")
             hint = "Personal fields of this topic cannot be decrypted until you fix this."
             yield _message(number, f"The exported key of {error}", hint)
 

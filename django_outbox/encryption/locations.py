@@ -114,6 +114,8 @@ def has_table(model: type[Model], alias: str) -> bool:
         return _oid(model, alias) is not None
     if model._meta.db_table in connection.introspection.table_names():
         return True
+    if connection.vendor == "mongodb":
+        return False
     # Introspection omits tables of other schemas, and some systems lower-case the names.
     try:
         with transaction.atomic(using=alias):

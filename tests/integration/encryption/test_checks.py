@@ -41,6 +41,7 @@ from django_outbox.encryption.checks import (
     check_models,
     check_stored,
 )
+from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.keyrings import Keyring
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, wrong_entry
@@ -129,6 +130,7 @@ def test_every_id_has_its_line_and_every_line_its_id():
         (entry("a", "retired"), "E009"),
         (f"{entry('a')} {entry('b')}", "E010"),
         ({"BACKEND": "tests.integration.encryption.test_checks.OutOfReach"}, "E011"),
+        ({"BACKEND": "tests.integration.encryption.test_checks.Expired"}, "E002"),
         ({"BACKEND": "nowhere.Keys"}, "E001"),
         ({"BACKEND": "django_outbox.encryption.providers.FileKeys", "ROAD": "x"}, "E001"),
         ("", "W002"),
@@ -159,6 +161,13 @@ class OutOfReach:
 
     def load(self, name: str) -> Keyring:
         raise TimeoutError("secret text of a foreign error")
+
+
+class Expired:
+    local = True
+
+    def load(self, name: str) -> Keyring:
+        raise KeyringError("has expired", cause="a code of the provider's own")
 
 
 class FarKeys:
