@@ -39,7 +39,6 @@ from django_outbox.webhooks.outgoing.declarations import owner_models
 from django_outbox.webhooks.outgoing.forms import EndpointForm, ReplayForm, RotationForm
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.policy import ErrorClass
-from django_outbox.webhooks.outgoing.schedule import pending_deliveries
 
 if TYPE_CHECKING:
     from django.urls import URLPattern
@@ -313,12 +312,8 @@ class EndpointAdmin(_ModelAdmin):
 
     @admin.display(description=_("waiting events"))
     def waiting(self, endpoint: Endpoint) -> str:
-        """Return the number of the endpoint's pending deliveries as text, up to "10,000+".
-
-        Retries are included. Deliveries that are blocked by an earlier event of their aggregate are
-        not.
-        """
-        return _counted(pending_deliveries(endpoint.pk))
+        """Return the number of the endpoint's pending and blocked deliveries as text, up to "10,000+"."""
+        return _counted(Delivery.objects.open().filter(destination_id=endpoint.pk))
 
     @admin.display(description=_("missed events"))
     def missed(self, endpoint: Endpoint) -> str:
