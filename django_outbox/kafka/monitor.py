@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, cast
 
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, ConsumerGroupState, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from django_outbox.kafka.client import Handshakes, error_name, new_consumer
@@ -80,7 +80,8 @@ class KafkaMonitor:
             (answer,) = self._admin.describe_consumer_groups(
                 [group], request_timeout=_TIMEOUT
             ).values()
-            return not answer.result().members
+            # Some Kafka-compatible brokers list no members even for a group that is in use.
+            return answer.result().state in (ConsumerGroupState.EMPTY, ConsumerGroupState.DEAD)
         except KafkaException as error:
             return error_name(error) == "GROUP_ID_NOT_FOUND"
 
