@@ -36,7 +36,7 @@ from django_outbox.operations.dead_letter_queues import (
     keeps_in_table,
 )
 from django_outbox.operations.dead_letters import read
-from django_outbox.tenants import tenant_of
+from django_outbox.tenants import TENANT_HEADER, tenant_of
 from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
@@ -200,12 +200,15 @@ def _in_words(error: Exception) -> str:
 
 @contextmanager
 def _in_tenant(name: str | None) -> Iterator[None]:
-    """Activate the tenant whose table gets a dead letter. If it is unknown, keep the process's own tenant."""
+    """Activate the tenant whose table gets a dead letter. If the letter names none, keep the caller's tenant."""
     hook = configured()
     with ExitStack() as stack:
-        if hook is not None and name:
-            with suppress(UnknownTenant):
-                stack.enter_context(hook.activate(name))
+        if hook is not None and name is not None:
+            try:
+                stack.enter_context(hook.activate(name or None))
+            except UnknownTenant:
+                # The caller's tenant must not see or requeue the message of another tenant.
+                stack.enter_context(hook.activate(None))
         yield
 
 
@@ -250,7 +253,8 @@ def _tenant(letter: DeadLetter) -> str | None:
     try:
         name = tenant_of(read(letter))
     except MalformedMessage:
-        return None
+        header = letter.headers.get(TENANT_HEADER)
+        name = None if header is None else str(header)
     return name and printable(name)
 
 

@@ -347,10 +347,12 @@ def dead_letters():
     for name, message_id in ids.items():
         headers = {TENANT_HEADER: name}
         given = pika.BasicProperties(message_id=str(message_id), type="a.b", headers=headers)
-        plant.send_to_queue(b"{}", given, plant.dead_letter_queue)
+        body = b"not JSON" if name == "acme" else b"{}"
+        plant.send_to_queue(body, given, plant.dead_letter_queue)
     plant.wait_for_dead(3)
     with override_settings(OUTBOX=outbox):
-        visit = move_queue(dead_letter_queues()[plant.dead_letter_queue])
+        with tenant("beta"):
+            visit = move_queue(dead_letter_queues()[plant.dead_letter_queue])
         # The unknown tenant's letter needs a table that belongs to no tenant.
         has_common_table = is_shared or "acme" in connections
         assert (visit.moved, visit.refused.total()) == ((3, 0) if has_common_table else (2, 1))
