@@ -93,7 +93,7 @@ class DeadDeliveries:
             number=Count("id"), latest=Max("finished_at")
         )
         groups = tuple(
-            Group(topic, reason, number, as_utc(latest))
+            Group(topic, reason, number, latest and as_utc(latest))
             for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
         )
         total = sum(each.number for each in groups) if len(groups) < GROUPS else matching.count()
