@@ -37,11 +37,12 @@ from django_outbox.encryption.masking import MASK
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.messages import Message
 from django_outbox.models import AuditEntry
+from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited, described
 from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.dead_letter_queues import ON_BROKER
 from django_outbox.operations.dead_letter_stores import AllDeadLetters
-from django_outbox.operations.dead_letters import content, shortfall
+from django_outbox.operations.dead_letters import FoundLetters, Group, content, shortfall
 from django_outbox.operations.selection import Selection
 
 
@@ -86,6 +87,8 @@ class LetterForm(FilterForm):
 #: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
 #: it does not ask for a reason.
 _REVEAL = "reveal"
+#: The maximum number of groups above the list, which they must not push far down the page.
+_GROUPS_SHOWN = 5
 
 
 class BulkOnLetters(BulkAction):
@@ -184,10 +187,12 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             # Add the links to the other queues first, so that they appear even if this one fails.
             context |= {"queue": queue, "numbers": _tabs(stores, queue)}
             context["waits_for_move"] = queue.endswith(ON_BROKER)
+            # Read the time before counting, so that "all matching" includes no later dead letter.
+            context["shown_at"] = read_clock(outbox_alias()).isoformat()
             context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
-            if found.is_paged or found.is_cut:
-                context["shown_at"] = read_clock(outbox_alias()).isoformat()
             context["shown"] = ",".join(str(letter.id) for letter in found.letters)
+            context["is_later_page"] = bool(selection.after)
+            context["groups"] = [] if selection.after else _frequent(found)
             if letter_id:
                 pages = [(each, content(each, _masked)) for each in found.letters]
                 context["has_personal"] = any(MASK in text for _letter, text in pages)
@@ -198,11 +203,20 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
                 context["can_reveal"] = is_hidden and admin.may(request, _REVEAL)
                 if revealed:
                     pages = [(each, content(each, _revealed)) for each in found.letters]
-                context["pages"] = pages
+                context["pages"] = [(each, text, advice_for(each.cause)) for each, text in pages]
     except OutboxError as error:
         # The error is safe to show: it names queues, hosts and settings, but no message data.
         context["problem"] = str(error)
     return admin.respond(request, "dead_letters.html", context, is_personal=revealed)
+
+
+def _frequent(found: FoundLetters) -> list[Group]:
+    """Return the groups that summarise a list of several pages.
+
+    A group without a reason is left out, because no filter selects it.
+    """
+    groups = [each for each in found.groups if each.number > 1 and each.reason]
+    return groups[:_GROUPS_SHOWN] if found.is_paged else []
 
 
 def _tabs(stores: AllDeadLetters, current: str) -> dict[str, int | None]:
@@ -264,7 +278,7 @@ def _apply(
             request, _("Select at least one dead letter and enter a reason."), messages.WARNING
         )
         return HttpResponseRedirect(request.get_full_path())
-    selection = _until(filters, request.POST["shown_at"]) if takes_all else _by_ids(chosen)
+    selection = _as_counted(filters, request) if takes_all else _by_ids(chosen)
     which = f"{queue}: {selection.describe() if takes_all else ', '.join(chosen)}"
     title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
     left = request.GET.copy()
@@ -286,15 +300,16 @@ def _by_ids(chosen: list[str]) -> Selection:
         raise BadRequest("The id of the dead letter is not a valid UUID.") from None
 
 
-def _until(filters: Selection, shown_at: str) -> Selection:
-    """Return a selection of the dead letters that match ``filters`` and were dead-lettered before
-    ``shown_at``.
+def _as_counted(filters: Selection, request: HttpRequest) -> Selection:
+    """Return a selection of the dead letters that matched ``filters`` when the page was shown.
 
-    ``shown_at`` is the time at which the page was shown, in ISO format. If it is invalid, raise
-    ``BadRequest``.
+    The posted form has the times that limit the selection. If one is invalid, raise ``BadRequest``.
     """
+    shown_at = request.POST["shown_at"]
     try:
         until = datetime.fromisoformat(shown_at).astimezone(UTC)
+        # A message can reach the table long after it was dead-lettered.
+        moved = datetime.fromisoformat(request.POST.get("moved_until") or shown_at).astimezone(UTC)
     except (ValueError, OverflowError):
         raise BadRequest("The time at which the page was shown is not valid.") from None
     return Selection(
@@ -303,4 +318,5 @@ def _until(filters: Selection, shown_at: str) -> Selection:
         cause=filters.cause,
         since=filters.since,
         until=min(until, filters.until.astimezone(UTC)) if filters.until else until,
+        moved_until=moved,
     )

@@ -101,7 +101,8 @@ class DeadLetterTable:
             Group(topic, reason, number, as_utc(latest))
             for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
         )
-        causes = Counter(dict(matching.values_list("cause").annotate(Count("id"))))
+        by_cause = list(matching.values_list("cause").annotate(Count("id"), Max("changed_at")))
+        causes = Counter({cause: number for cause, number, _ in by_cause})
         total = causes.total()
         return FoundLetters(
             queue,
@@ -111,6 +112,7 @@ class DeadLetterTable:
             matching=total,
             causes=tuple(causes.most_common(GROUPS)),
             next_after=rows[-1].id if has_more else 0,
+            moved_until=max((as_utc(moved_at) for *_, moved_at in by_cause), default=None),
         )
 
     def change(
@@ -172,6 +174,8 @@ class DeadLetterTable:
             rows = rows.filter(dead_at__gte=as_parameter(selection.since, connection))
         if selection.until is not None:
             rows = rows.filter(dead_at__lt=as_parameter(selection.until, connection))
+        if selection.moved_until is not None:
+            rows = rows.filter(changed_at__lte=as_parameter(selection.moved_until, connection))
         return rows
 
     def of_messages(self, ids: Collection[UUID]) -> list[tuple[str, StoredDeadLetter]]:

@@ -75,6 +75,8 @@ class FoundLetters:
     """If there is another page, the value of ``Selection.after`` that selects it."""
     causes: tuple[tuple[str, int], ...] = ()
     """The number of matching dead letters for each stored ``Cause``, if the store counts them."""
+    moved_until: datetime | None = None
+    """For the table, the value of ``Selection.moved_until`` that excludes dead letters that arrive after the count."""
 
     @property
     def is_cut(self) -> bool:

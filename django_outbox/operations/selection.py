@@ -73,6 +73,8 @@ class Selection:
     """Match only rows with a lower id. This resumes a newest-first search that stopped early."""
     cause: str = ""
     """Match only dead letters with this stored ``Cause``. It does not apply to the outbox's messages."""
+    moved_until: datetime | None = None
+    """Match only dead letters that were moved to the table at or before this time. Other stores ignore it."""
 
     def messages(self, among: OutboxMessageQuerySet | None = None) -> OutboxMessageQuerySet:
         """Return the messages in ``among`` (by default, all messages) that match the filters."""
@@ -233,6 +235,7 @@ class Selection:
             "topics": tuple,
             "since": datetime.fromisoformat,
             "until": datetime.fromisoformat,
+            "moved_until": datetime.fromisoformat,
             "message_ids": lambda ids: tuple(map(UUID, ids)),
             "index_tags": tuple,
         }

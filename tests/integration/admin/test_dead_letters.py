@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from io import StringIO
 from typing import Any
@@ -13,10 +14,13 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.core.management import call_command
 from django.urls import reverse
+from django.utils.html import escape
 
 from django_outbox import Message
-from django_outbox.models import ExternalCall
+from django_outbox.models import ExternalCall, StoredDeadLetter
+from django_outbox.operations.advice import advice_for
 from tests.integration.admin.conftest import LIST, NAME, TOPIC
+from tests.integration.admin.test_acting import everywhere
 from tests.support.plants import Plant
 from tests.support.publishing import make_message
 from tests.support.rabbitmq import Broker
@@ -33,11 +37,11 @@ def plant(rabbitmq: Broker, outbox_settings: Any) -> Iterator[Plant]:
     made.remove()
 
 
-def give_up(plant: Plant, *messages: Message) -> None:
+def give_up(plant: Plant, *messages: Message, **headers: str) -> None:
     """As a consumer leaves them."""
     for message in messages:
         properties = pika.BasicProperties(
-            headers={"x-outbox-reason": "ValueError", "x-outbox-queue": plant.queue},
+            headers={"x-outbox-reason": "ValueError", "x-outbox-queue": plant.queue, **headers},
             message_id=str(message.id),
             type=message.topic,
             content_type="application/json",
@@ -191,6 +195,46 @@ def test_moved_letters_are_listed_and_shown_without_what_is_personal(
     shown = client.get(PAGE, {"queue": queue, "id": letters[1]}).content.decode()
     assert "&quot;id&quot;: 17" in shown
     assert NAME not in shown
+
+
+def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
+    browse, plant, outbox_settings, monkeypatch
+):
+    outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})
+    monkeypatch.setattr("django_outbox.operations.dead_letter_table.PAGE", 1)
+    rare = make_message(topic="invoice.paid")
+    give_up(plant, make_message(), make_message(), rare, **{"x-outbox-cause": "missing_key"})
+    call_command("outbox_dead_letters", "--move", stdout=StringIO())
+    client = browse("view", "requeue")
+    first = client.get(PAGE)
+    assert [each.number for each in first.context["groups"]] == [2]
+    assert first.text.index('href="#outbox-act"') < first.text.index('id="outbox-act"')
+    second = client.get(PAGE, {"after": first.context["found"].next_after})
+    assert not second.context["groups"]
+    assert 'rel="first"' in second.text
+    assert escape(advice_for("missing_key")) in client.get(PAGE, {"id": rare.id}).text
+
+
+@everywhere
+def test_all_matching_leaves_letters_that_were_moved_after_the_count(
+    browse, plant, outbox_settings, monkeypatch
+):
+    def move(*messages):
+        give_up(plant, *messages, **{"x-outbox-dead-at": "2020-01-01T00:00:00+00:00"})
+        call_command("outbox_dead_letters", "--move", stdout=StringIO())
+
+    outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})
+    monkeypatch.setattr("django_outbox.operations.dead_letter_table.PAGE", 1)
+    client, failed_again, late = browse("view", "discard"), make_message(), make_message()
+    move(failed_again, make_message(), make_message())
+    StoredDeadLetter.objects.filter(message_id=failed_again.id).update(status="requeued")
+    page = client.get(PAGE).text
+    assert "All 2 matching" in page
+    move(failed_again, late)
+    form = dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page))
+    client.post(PAGE, form | {"everything": "on", "action": "discard", "reason": "merged"})
+    left = StoredDeadLetter.objects.filter(status="dead").values_list("message_id", flat=True)
+    assert set(left) == {failed_again.id, late.id}
 
 
 @pytest.mark.parametrize("place", ["broker", "table"])
