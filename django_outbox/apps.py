@@ -26,7 +26,7 @@ class OutboxConfig(AppConfig):
         from django_outbox.checks import register_checks
         from django_outbox.deliveries.destinations import store_after_migrate
         from django_outbox.mail import mailers
-        from django_outbox.operations import audit, dead_letter_status
+        from django_outbox.operations import audit, bulk, dead_letter_status
 
         log_safety.install()
         dead_letter_status.install()
@@ -34,6 +34,7 @@ class OutboxConfig(AppConfig):
         register_checks()
         post_migrate.connect(store_after_migrate, sender=self)
         audit.install()
+        bulk.install()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit
 

@@ -17,15 +17,18 @@ from django.db import IntegrityError
 from django.db.models import F, Q, QuerySet
 
 from django_outbox.databases import outbox_alias
+from django_outbox.encryption.locations import has_table
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, require_autocommit, storable
+from django_outbox.operations.prune import register_cleanup
 
 #: How long one request has the exclusive right to work on a bulk action. If its process is killed,
 #: the next request can continue after this time.
 LEASE: Final = timedelta(seconds=20)
 #: An action that nobody has continued for this long is cancelled, because its confirmation is out of date.
 ABANDONED_AFTER: Final = timedelta(days=1)
+_ABANDONED: Final = "Not continued within a day."
 #: The key under which ``AuditEntry.plan`` stores a bulk action's filters. They may identify a
 #: person, so they are removed when the action ends.
 SELECTION: Final = "selection"
@@ -107,7 +110,7 @@ def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> 
     """
     moment = now()
     if _unfinished(entry).filter(updated_at__lt=moment - ABANDONED_AFTER).exists():
-        end(entry, AuditOutcome.CANCELLED, "Not continued within a day.")
+        end(entry, AuditOutcome.CANCELLED, _ABANDONED)
         return False
     free = Q(busy_until=None) | Q(busy_until__lt=moment)
     is_leased = (
@@ -151,6 +154,20 @@ def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
         outcome=outcome, details=storable(details), plan=plan, busy_until=None, updated_at=now()
     )
     entry.refresh_from_db()
+
+
+def install() -> None:
+    """Make pruning cancel abandoned bulk actions, which removes their filters."""
+    register_cleanup(_cancel_abandoned)
+
+
+def _cancel_abandoned(alias: str) -> None:
+    if not has_table(AuditEntry, alias):
+        return
+    unfinished = AuditEntry.objects.using(alias).filter(outcome=AuditOutcome.UNFINISHED)
+    for entry in unfinished.filter(updated_at__lt=now() - ABANDONED_AFTER):
+        if entry.plan:  # A command has no plan, and may still be running.
+            end(entry, AuditOutcome.CANCELLED, _ABANDONED)
 
 
 def percent_done(entry: AuditEntry) -> int | None:

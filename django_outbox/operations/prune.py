@@ -130,6 +130,14 @@ def register_expired(name: str, expired: Callable[[str], QuerySet[Any] | None]) 
     _registered[name] = expired
 
 
+_cleanups: set[Callable[[str], None]] = set()
+
+
+def register_cleanup(clean: Callable[[str], None]) -> None:
+    """Make pruning call a function with the alias of the outbox's database, except in a dry run."""
+    _cleanups.add(clean)
+
+
 def prune(
     *,
     max_seconds: float | None = None,
@@ -160,6 +168,8 @@ def prune(
             if not is_alone:
                 others_at_work = True
                 return
+            for clean in _cleanups if alias == outbox_alias() and not dry_run else ():
+                clean(alias)
             delivers = alias == outbox_alias() and has_deliveries(alias)
             # Deliveries go first, because a message stays for as long as it has any.
             for rows in _due_deliveries(alias) if delivers else ():

@@ -14,6 +14,7 @@ from django_outbox.admin import actions, bulk
 from django_outbox.models import AuditEntry, OutboxMessage, Status
 from django_outbox.operations.bulk import Step
 from django_outbox.operations.changes import Action
+from django_outbox.operations.prune import prune
 from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import MessageState
 from tests.integration.admin.conftest import LIST, hours, make, to_the_end
@@ -129,6 +130,16 @@ def test_an_action_of_two_days_ago_is_not_continued(started):
     assert (publish_again(), AuditEntry.objects.get().outcome) == (2, "cancelled")
 
 
+@everywhere
+def test_pruning_cancels_an_abandoned_action_and_removes_its_filter(started):
+    prune()
+    AuditEntry.objects.update(updated_at=timezone.now() - hours(25))
+    prune(dry_run=True)
+    assert "jane" in str(AuditEntry.objects.get(outcome="unfinished").plan)
+    prune()
+    assert "jane" not in str(AuditEntry.objects.values().get(outcome="cancelled", count=2))
+
+
 def test_a_selection_is_stored_whole():
     selection = Selection(
         statuses=frozenset({Status.DEAD}),
@@ -138,6 +149,7 @@ def test_a_selection_is_stored_whole():
         message_ids=(uuid.uuid4(),),
         index_tags=("t",),
         cause="raised",
+        moved_until=timezone.now(),
         after=3,
     )
     for each in (selection, replace(selection, state=None), Selection()):
