@@ -62,6 +62,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "keys.destroy": _("Destroy a key"),
     "keys.reencrypt": _("Re-encrypt stored values"),
     "consumers.store": _("Store the consumers"),
+    "topology.declare": _("Create exchanges, queues and topics"),
     "pause": _("Pause"),
     "resume": _("Resume"),
 }

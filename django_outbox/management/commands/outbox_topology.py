@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -10,8 +12,10 @@ from django.core.management.base import CommandError
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.management.output import OutboxCommand, lines
+from django_outbox.models import AuditOutcome
+from django_outbox.operations.audit import audited
 from django_outbox.operations.topics import all_bindings, dead_ends
-from django_outbox.publishers.broker import Broker, BrokerUnavailable, State
+from django_outbox.publishers.broker import Broker, BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import configured_brokers
 
 _WORDS = {
@@ -57,14 +61,16 @@ class Command(OutboxCommand):
             if options["compare"]:
                 self._compare()
             else:
-                for broker in configured_brokers():
-                    self._declare(broker, dry_run=options["dry_run"])
+                with _recorded() as findings:
+                    for broker in configured_brokers():
+                        self._declare(broker, findings, dry_run=options["dry_run"])
         except (BrokerUnavailable, ImproperlyConfiguredOutbox) as error:
             raise CommandError(str(error)) from error
 
-    def _declare(self, broker: Broker, *, dry_run: bool) -> None:
+    def _declare(self, broker: Broker, findings: list[Finding[object]], *, dry_run: bool) -> None:
         bad: list[State] = []
         for finding in broker.declare(dry_run=dry_run):
+            findings.append(finding)
             reason = f" ({finding.reason})" if finding.reason else ""
             self.stdout.write(f"{_WORDS[finding.state]:<9} {finding.item}{reason}")
             if finding.is_bad:
@@ -87,3 +93,26 @@ class Command(OutboxCommand):
             self.stdout.write(_NO_EVENT_TYPES)
         for caveat in (each.caveat for each in bindings if each.caveat):
             self.stdout.write(caveat)
+
+
+@contextmanager
+def _recorded() -> Iterator[list[Finding[object]]]:
+    """Yield a list for the findings, and write one audit log entry if they show a possible change.
+
+    The entry is written afterwards, so that a database that is down cannot delay the declarations.
+    """
+    findings: list[Finding[object]] = []
+    is_complete = False
+    try:
+        yield findings
+        is_complete = True
+    finally:
+        created = [" ".join(str(f.item).split()) for f in findings if f.state is State.CREATED]
+        bound = sum(each.state is State.BOUND for each in findings)
+        if created or bound:
+            with audited("topology.declare", ", ".join(created) or "bindings") as entry:
+                entry.count, entry.skipped = len(created), sum(each.is_bad for each in findings)
+                if bound:
+                    entry.details = f"Bindings declared, which may have existed before: {bound}."
+                if not is_complete:
+                    entry.outcome = AuditOutcome.PARTIAL

@@ -12,6 +12,7 @@ import pika
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_outbox.models import AuditEntry
 from django_outbox.rabbitmq.topology import Exchange, Queue, topology
 from tests.support.rabbitmq import Broker
 
@@ -195,3 +196,20 @@ def test_a_broker_that_takes_the_connection_and_says_nothing_is_unavailable(
         at = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(CommandError, match=f"{at}: no answer"):
             call_command("outbox_topology")
+
+
+def test_a_run_leaves_one_audit_entry_unless_it_only_looks(database, rabbitmq, ask_for):
+    queue = ask_for(rabbitmq)
+    run("--dry-run")
+    run("--compare")
+    assert not AuditEntry.objects.exists()
+    created = sum(line.startswith("created") for line in run())
+    entry = AuditEntry.objects.get()
+    assert (entry.action, entry.count, entry.outcome) == ("topology.declare", created, "done")
+    assert queue in entry.selection
+
+    rabbitmq.channel.queue_delete(queue)
+    rabbitmq.channel.queue_declare(queue, durable=True, arguments={"x-max-length": 1})
+    refused()
+    entry = AuditEntry.objects.latest("id")
+    assert (entry.count, entry.skipped, entry.outcome) == (0, 1, "partial")
