@@ -47,6 +47,7 @@ from django_outbox.operations.selection import Selection
 from django_outbox.operations.states import (
     MessageState,
     blocked_by,
+    is_postponed,
     state_of,
     waiting_behind,
     with_state,
@@ -259,9 +260,8 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
             }
             yield TimelineEntry(due, _("Other kind"), detail)
         case MessageState.SCHEDULED:
-            yield TimelineEntry(
-                due, _("Scheduled"), _("in %(time)s") % {"time": in_words(due - clock)}
-            )
+            title = _("Next attempt") if is_postponed(message) else _("Scheduled")
+            yield TimelineEntry(due, title, _("in %(time)s") % {"time": in_words(due - clock)})
         case MessageState.RETRYING if due > clock:
             detail = _("in %(time)s") % {"time": in_words(due - clock)}
             yield TimelineEntry(due, _("Next attempt"), detail)
@@ -278,6 +278,13 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
 
 #: The message states for which the detail page shows advice about the last error.
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
+_POSTPONED = gettext_lazy("Will be tried again when due or requeued. No attempt was counted.")
+
+
+def _badge(message: OutboxMessage) -> SafeString:
+    """Return the message's state as HTML."""
+    state = Progress.POSTPONED if is_postponed(message) else state_of(message)
+    return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)
 
 
 def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
@@ -308,6 +315,8 @@ def _message_page(
     """Render a message's page. If ``revealed`` is true, show personal data and forbid caching."""
     among = admin.get_queryset(request)
     state = state_of(message)
+    # A postponed message gets the advice and the actions of a retrying one.
+    acts_as = MessageState.RETRYING if is_postponed(message) else state
     topic, payload = message.topic, message.payload
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
@@ -317,17 +326,19 @@ def _message_page(
     chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
     context = {
         **told,
-        "cause": cause and (cause, state_of(cause)),
+        "cause": cause and (cause, _badge(cause)),
         "caused": caused,
-        "effects": [(each, state_of(each)) for each in caused.messages],
+        "effects": [(each, _badge(each)) for each in caused.messages],
         "chain_link": admin.list_address(query_string(chain)),
         "title": message.topic,
         "subtitle": str(message.message_id),
         "message": message,
         "state": state,
+        "badge": _badge(message),
+        "meaning": _POSTPONED if is_postponed(message) else state.meaning,
         "timeline": timeline(message, entries_of(message), story.receivers),
         # In other states the error is in the past, so advice about it would be misleading.
-        "explanation": advice_for(message.last_cause) if state in _FAILED else "",
+        "explanation": advice_for(message.last_cause) if acts_as in _FAILED else "",
         "payload": revealed_html(topic, payload, message.message_id)
         if revealed
         else masked_html(topic, payload),
@@ -337,7 +348,7 @@ def _message_page(
         "has_personal": is_personal,
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
-        "actions": admin.actions_on(request, state),
+        "actions": admin.actions_on(request, acts_as),
         "aggregate_link": message.aggregate_id and admin.list_address(_aggregate_query(message)),
         "correlation_link": message.correlation_id
         and admin.list_address(query_string(Selection(correlation_id=message.correlation_id))),
@@ -493,8 +504,7 @@ class OutboxMessageAdmin(MessagesAdmin):
     @admin.display(description=gettext_lazy("state"))
     def state(self, message: OutboxMessage) -> SafeString:
         """Return the message's state as an HTML badge."""
-        state = state_of(message)
-        return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)
+        return _badge(message)
 
     @admin.display(description=gettext_lazy("aggregate"), empty_value="-")
     def aggregate(self, message: OutboxMessage) -> SafeString | str:

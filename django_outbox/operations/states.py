@@ -66,7 +66,7 @@ _SETTLED = (MessageState.DEAD, MessageState.PUBLISHED, MessageState.DISCARDED)
 #: At most 52 characters: outbox_stats writes them into the last column of its table.
 _MEANINGS: dict[MessageState, Promise] = {
     MessageState.READY: _("Due and waiting for its first attempt."),
-    MessageState.SCHEDULED: _("Its first attempt is due at a later time."),
+    MessageState.SCHEDULED: _("Due later, because it was scheduled or postponed."),
     MessageState.RETRYING: _("Failed. Will be retried when due or requeued."),
     MessageState.IN_FLIGHT: _("A relay is publishing it."),
     MessageState.BLOCKED: _("Waits for an earlier message of its aggregate."),
@@ -100,6 +100,14 @@ def state_of(message: OutboxMessage) -> MessageState:
     if message.attempts:
         return MessageState.RETRYING
     return MessageState.SCHEDULED if message.available_at > clock else MessageState.READY
+
+
+def is_postponed(message: OutboxMessage) -> bool:
+    """Return whether a relay has tried a message and postponed it without counting the attempt.
+
+    Counts and filters treat such a message as scheduled, because the same index range holds both.
+    """
+    return state_of(message) is MessageState.SCHEDULED and bool(message.leased_by)
 
 
 # Ordering within an aggregate, whose messages are published one after another.

@@ -40,7 +40,7 @@ from django_outbox.models import (
     TaskRun,
 )
 from django_outbox.operations.dead_letter_table import DeadLetterTable
-from django_outbox.operations.states import MessageState, state_of
+from django_outbox.operations.states import MessageState, is_postponed, state_of
 from django_outbox.routing import Kind
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 
@@ -222,7 +222,9 @@ def _like_row(kind: str, name: str, row: OutboxMessage) -> Receiver:
     progress = Progress(state.value) if state.value in Progress.values else Progress.WAITING
     if state is MessageState.IN_FLIGHT:
         progress = Progress.RUNNING
-    is_due = progress in (Progress.WAITING, Progress.RETRYING)
+    elif is_postponed(row):
+        progress = Progress.POSTPONED
+    is_due = progress in (Progress.WAITING, Progress.RETRYING, Progress.POSTPONED)
     due = row.available_at if is_due and not is_parked_time(row.available_at) else None
     return Receiver(kind, name, progress, row.published_at, due, row.attempts)
 
