@@ -739,7 +739,7 @@ class ExternalCall(models.Model):
         required_db_features = DATABASE_FEATURES
         verbose_name = _("external call")
         verbose_name_plural = _("external calls")
-        permissions = [("resolve_externalcall", "Can say what became of external calls")]
+        permissions = [("resolve_externalcall", "Can record the outcome of external calls")]
         constraints = [
             models.UniqueConstraint(
                 name="django_outbox_call_once", fields=["consumer", "message_id", "name"]

@@ -11,10 +11,16 @@ from django.utils.dateparse import parse_date, parse_datetime
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 # Formatting, in the current time zone.
 
-_SECONDS_OF = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1))
+_SECONDS_OF = (
+    (gettext_lazy("%(number)s d"), 86_400),
+    (gettext_lazy("%(number)s h"), 3_600),
+    (gettext_lazy("%(number)s min"), 60),
+    (gettext_lazy("%(number)s s"), 1),
+)
 
 
 def local(moment: datetime) -> datetime:
@@ -49,16 +55,16 @@ def in_words(duration: timedelta) -> str:
     """
     seconds = abs(duration.total_seconds())
     if 0 < (milliseconds := round(seconds * 1000)) < 1000:
-        return f"{milliseconds} ms"
+        return _("%(number)s ms") % {"number": milliseconds}
     if seconds < 10:
         exact = round(seconds, 2)
         number = formats.number_format(int(exact) if exact.is_integer() else exact)
         return _("%(number)s s") % {"number": number}
     left, words = round(seconds), list[str]()
-    for name, size in _SECONDS_OF:
+    for text, size in _SECONDS_OF:
         count, left = divmod(left, size)
         if count:
-            words.append(f"{count} {name}")
+            words.append(text % {"number": count})
         if len(words) == 2 or (words and not count):
             break
     return " ".join(words)

@@ -94,4 +94,14 @@ class Migration(migrations.Migration):
                 ],
             },
         ),
+        migrations.AlterModelOptions(
+            name="externalcall",
+            options={
+                "permissions": [
+                    ("resolve_externalcall", "Can record the outcome of external calls")
+                ],
+                "verbose_name": "external call",
+                "verbose_name_plural": "external calls",
+            },
+        ),
     ]

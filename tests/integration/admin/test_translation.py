@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from datetime import timedelta
 from html import unescape
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from django.utils import translation
 import django_outbox
 from django_outbox.admin import actions, bulk
 from django_outbox.models import OutboxMessage, RelayProcess
+from django_outbox.times import in_words
 from django_outbox.webhooks.outgoing.policy import ErrorClass
 from tests.integration.admin.conftest import LIST, make, one_in_every_state
 
@@ -96,6 +98,11 @@ def pseudo_locale(monkeypatch):
         monkeypatch.setattr(
             translation._trans, name, lambda *args, real=real: f"⟦{real(*args)}⟧" if args[0] else ""
         )
+
+
+def test_the_units_of_durations_are_translated(pseudo_locale):
+    shown = [in_words(timedelta(seconds=each)) for each in (0.5, 90, 90_000)]
+    assert shown == ["⟦500 ms⟧", "⟦1 min⟧ ⟦30 s⟧", "⟦1 d⟧ ⟦1 h⟧"]
 
 
 def test_pages_in_a_pseudo_locale_show_only_translated_text_and_data(
