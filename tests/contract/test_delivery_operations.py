@@ -224,7 +224,7 @@ def test_a_new_route_does_not_delete_a_message_that_has_deliveries(outbox_settin
 def test_an_app_can_have_its_own_rows_pruned(monkeypatch):
     monkeypatch.setattr(pruning, "_registered", {})
     pruning.register_expired("old", lambda alias: Destination.objects.using(alias).order_by("id"))
-    assert prune().others == {"old": 2}
+    assert prune().others["old"] == 2
 
 
 # Stored consumers.

@@ -24,6 +24,7 @@ site = admin.AdminSite("clinic")
 @admin.register(Nurse, site=site)
 class NurseAdmin(EraseMixin, admin.ModelAdmin):
     list_display = ["number", *NURSE_VALUES]
+    sortable_by = ["number"]
 
 
 urlpatterns = [path("admin/", site.urls)]

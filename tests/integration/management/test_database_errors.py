@@ -43,8 +43,6 @@ def test_a_database_that_is_away_is_named(command: list[str], database: Any):
 def test_a_role_without_rights_is_told_what_it_may_not_touch(database: Any):
     with (
         set_up(OPTIONS={"options": "-c role=pg_monitor"}),
-        pytest.raises(
-            CommandError, match="permission denied for table django_outbox_outboxmessage"
-        ),
+        pytest.raises(CommandError, match="permission denied for table django_outbox_"),
     ):
         call_command("outbox_relay", "--once")

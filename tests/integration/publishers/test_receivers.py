@@ -45,18 +45,18 @@ def test_by_default_it_is_the_broker_of_the_default_publisher(
 ) -> None:
     outbox_settings(PUBLISHERS={"default": KAFKA, "other": RABBITMQ, "console": PRINTS})
     receiver = receiver_for(["ledger"])
-    assert receiver.source == "ledger (invoices, ledger.retry)"
+    assert receiver.source.name == "ledger (invoices, ledger.retry)"
     assert [each.name for each in receiver.consumers] == ["ledger"]
-    assert receiver_for(["ledger", "tasks"], publisher="other").source == "ledger, tasks"
-    assert receiver_for(["new"]).source == "new (invoices, others, new.retry)"
+    assert receiver_for(["ledger", "tasks"], publisher="other").source.name == "ledger, tasks"
+    assert receiver_for(["new"]).source.name == "new (invoices, others, new.retry)"
 
 
 def test_a_topology_that_connects_by_itself_is_rabbitmqs(
     outbox_settings: Callable[..., None],
 ) -> None:
     outbox_settings(PUBLISHERS={"default": KAFKA}, TOPOLOGY={"URL": "amqp://rabbitmq"})
-    assert receiver_for(["ledger"]).source == "ledger"
-    assert receiver_for(["ledger"], publisher="default").source.startswith("ledger (")
+    assert receiver_for(["ledger"]).source.name == "ledger"
+    assert receiver_for(["ledger"], publisher="default").source.name.startswith("ledger (")
 
 
 @pytest.mark.parametrize(
