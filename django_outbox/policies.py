@@ -42,7 +42,8 @@ class Retention:
     """How long finished rows are kept.
 
     None keeps them forever. If ``published`` is zero, a message is deleted as soon as it is
-    published.
+    published, unless it has deliveries. ``outbox_prune`` deletes such a message after its
+    deliveries are done.
     """
 
     published: timedelta | None = timedelta(days=7)

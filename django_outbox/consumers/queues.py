@@ -15,15 +15,13 @@ from django_outbox.routing import matches, overlap
 
 
 class Wait(NamedTuple):
-    """The broker queue in which a message waits for its retry, and how long it waits there.
-
-    Both times are in milliseconds.
-    """
+    """The broker queue in which a message waits for its retry, and how long it waits there."""
 
     queue: str
     time: int
+    """How many milliseconds the message waits in this queue."""
     left: int = 0
-    """The part of the delay that remains after the message has left this wait queue."""
+    """How many milliseconds of the retry delay remain after the message has left this queue."""
 
 
 @dataclass(frozen=True, slots=True)

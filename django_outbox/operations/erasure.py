@@ -402,8 +402,9 @@ class LeftoverDeadLetters(LeftoverSource):
 def _may_name_a_person() -> Q:
     """Return the condition for the stored dead letters that may be about a person.
 
-    Only the known topics that have no subject are excluded, because the column ``topic`` can also
-    hold a task's name.
+    It matches every dead letter except those whose topic is registered and has no subject.
+    Matching only the topics that have a subject would miss some dead letters, because the column
+    ``topic`` can hold the name of a Celery task instead of the event's topic.
     """
     others = {each.topic for each in all_event_types()} - {topic for topic, _ in topic_subjects}
     return Q(status=DeadLetterStatus.DEAD) & ~Q(topic__in=others)

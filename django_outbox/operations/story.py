@@ -217,7 +217,10 @@ def _publishers(
 
 
 def _like_row(kind: str, name: str, row: OutboxMessage) -> Receiver:
-    """Return a ``Receiver`` whose state, attempts and times are those of the outbox row."""
+    """Describe how far the message has got at the publisher or consumer called ``name``.
+
+    The state, the number of attempts and the times are taken from the message's outbox row.
+    """
     state = state_of(row)
     progress = Progress(state.value) if state.value in Progress.values else Progress.WAITING
     if state is MessageState.IN_FLIGHT:

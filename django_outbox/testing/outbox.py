@@ -324,10 +324,10 @@ class OutboxTestMixin:
     outbox: ClassVar[Outbox] = Outbox()
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Make ``self.outbox`` refuse to use a real database, unless the class is a Django
-        ``TestCase`` or ``TransactionTestCase``.
+        """Protect the real outbox if the class is not a ``TestCase`` or ``TransactionTestCase``.
 
-        For other classes, the test runner may not create a test database.
+        Django's test runner might not create a test database for such a class. Its ``self.outbox``
+        therefore works normally on a test database, but raises ``AssertionError`` on any other.
         """
         super().__init_subclass__(**kwargs)
         if type(cls.outbox) in (Outbox, _GuardedOutbox):

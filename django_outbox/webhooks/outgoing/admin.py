@@ -171,8 +171,10 @@ _OPERATIONS: Final = {
 class EndpointAdmin(_ModelAdmin):
     """The admin for endpoints.
 
-    The buttons need the permission ``operate_endpoint``, secrets need ``reveal_endpoint``, and personal fields
-    need ``grant_endpoint``. A user who may only view an endpoint sees its host, but not its URL.
+    A user needs the permission ``reveal_endpoint`` to see or rotate an endpoint's secret, and
+    ``operate_endpoint`` for the other buttons, such as pausing. Choosing which personal fields of
+    events are sent to an endpoint needs ``grant_endpoint``. A user who may only view an endpoint
+    sees its host, but not its URL.
     """
 
     form = EndpointForm
