@@ -112,13 +112,11 @@ class Forwarder:
         The caller must send each batch before it asks for the next.
         """
         self.has_parked = False
-        if self._aliases is None:
-            self._aliases = self._find_aliases()
-        if not self._aliases or monotonic() < self._looks_at:
+        if not (aliases := self.aliases()) or monotonic() < self._looks_at:
             return
         self._looks_at = monotonic() + self._poll
         self.pauses.current()
-        lanes = self._lanes(self._aliases - set(unavailable))
+        lanes = self._lanes(aliases - set(unavailable))
         self._due_at = monotonic() + min((lane.due_in for lane in lanes), default=inf)
         served = set[str]()
         for lane in lanes:
@@ -127,12 +125,18 @@ class Forwarder:
                 self.look_again()
                 yield lane.name, batch
 
-    def _find_aliases(self) -> set[str]:
+    def aliases(self) -> set[str]:
         """Return the aliases of the publishers for which this relay has to look for deliveries.
 
         These are the publishers of routes that name several, and publishers that got deliveries
-        under earlier settings. Publishers that themselves create deliveries are left out.
+        under earlier settings. Publishers that themselves create deliveries are left out. Only the
+        first successful call queries the database.
         """
+        if self._aliases is None:
+            self._aliases = self._find_aliases()
+        return self._aliases
+
+    def _find_aliases(self) -> set[str]:
         if self._database.vendor == "mongodb":
             return set()
         routed = {

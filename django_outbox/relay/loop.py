@@ -163,8 +163,11 @@ class Relay:
         before = replace(self.totals)
         with self._batches_in_flight(None):
             self._breakers.probe(wait=True)
+            # Asked first, so that an outage that begins during the batch is reported in the totals.
+            forwards = bool(self._forwarder.aliases())
             self._claim()
-            self._forward()
+            if forwards:
+                self._forward()
         return self.totals.since(before)
 
     @counting_repeats()
