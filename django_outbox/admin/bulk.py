@@ -20,6 +20,7 @@ from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.translation import gettext as _
 
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
@@ -138,7 +139,7 @@ class BulkAction(ABC):
         try:
             bulk.advance(entry, self.work, seconds)
         except OutboxError as error:
-            entry.refresh_from_db()
+            entry.refresh_from_db(using=outbox_alias())
             # The error is safe to show: it says how to fix the problem and contains no message data.
             return str(error)
         return ""

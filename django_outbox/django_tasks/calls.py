@@ -463,7 +463,7 @@ def _begin(message: Message) -> TaskRun | None:
             worker_ids=[*run.worker_ids, worker],
         )
     )
-    run.refresh_from_db()
+    run.refresh_from_db(using=runs.db)
     return run if is_new_attempt else None
 
 
@@ -543,7 +543,7 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
     runs.exclude(status=TaskResultStatus.SUCCESSFUL).update(
         status=run.status, finished_at=now if is_final else None, errors=run.errors
     )
-    run.refresh_from_db()
+    run.refresh_from_db(using=runs.db)
 
 
 def _is_given_up(message: Message, failed: Failed) -> bool:

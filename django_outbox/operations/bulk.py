@@ -120,10 +120,10 @@ def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> 
     )
     if is_leased:
         number = entry.steps + 1
-        entry.refresh_from_db()
+        entry.refresh_from_db(using=outbox_alias())
         entry.steps = number
         _work_on(entry, work, Step(entry, seconds))
-    entry.refresh_from_db()
+    entry.refresh_from_db(using=outbox_alias())
     return bool(is_leased)
 
 
@@ -139,7 +139,7 @@ def _work_on(entry: AuditEntry, work: Callable[[Step], bool], step: Step) -> Non
     if not is_complete:
         step.release("")
         return
-    entry.refresh_from_db()
+    entry.refresh_from_db(using=outbox_alias())
     note = step.plan.get("note", "")
     end(entry, AuditOutcome.PARTIAL if entry.skipped or note else AuditOutcome.DONE, note)
 
@@ -153,7 +153,7 @@ def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
     _unfinished(entry).update(
         outcome=outcome, details=storable(details), plan=plan, busy_until=None, updated_at=now()
     )
-    entry.refresh_from_db()
+    entry.refresh_from_db(using=outbox_alias())
 
 
 def install() -> None:

@@ -315,7 +315,9 @@ class EndpointAdmin(_ModelAdmin):
     @admin.display(description=_("waiting events"))
     def waiting(self, endpoint: Endpoint) -> str:
         """Return the number of the endpoint's pending and blocked deliveries as text, up to "10,000+"."""
-        return _counted(Delivery.objects.open().filter(destination_id=endpoint.pk))
+        return _counted(
+            Delivery.objects.db_manager(outbox_alias()).open().filter(destination_id=endpoint.pk)
+        )
 
     @admin.display(description=_("missed events"))
     def missed(self, endpoint: Endpoint) -> str:
@@ -324,7 +326,9 @@ class EndpointAdmin(_ModelAdmin):
         The endpoint did not receive these events, and gets them only if somebody replays or resends
         them.
         """
-        return _counted(Delivery.objects.dead().filter(destination_id=endpoint.pk))
+        return _counted(
+            Delivery.objects.db_manager(outbox_alias()).dead().filter(destination_id=endpoint.pk)
+        )
 
     def has_operate_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may pause and resume endpoints and send test events."""
