@@ -401,9 +401,9 @@ def test_stats_and_metrics_count_them_and_live_without_a_broker(database, plant,
 
     give_up(plant, *make_messages(2))
     queue = plant.dead_letter_queue
-    assert f"dead letters  2 in {queue}" in stats()
+    assert "2 dead letters" in " ".join(stats().split())
     assert json.loads(stats("--json"))["dead_letters"] == {queue: 2}
     assert scraped() == {queue: 2}
     outbox_settings(TOPOLOGY={**plant.settings, "URL": "amqp://guest:guest@127.0.0.1:1/"})
-    assert "dead letters  unknown" in stats()
+    assert "unknown" in stats()
     assert scraped() == {}

@@ -14,6 +14,7 @@ from django.utils import timezone
 from kombu import Exchange, Queue
 
 from django_outbox import enqueue
+from django_outbox.checks.databases import check_operation
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
@@ -274,7 +275,7 @@ def test_nothing_is_asked_of_a_database_that_is_not_named(database, only):
     assert not only("W020", deploy=True, databases=["sqlite"])
 
 
-def test_calls_are_not_read_since_they_may_be_in_a_database_that_is_not_named(database, only):
+def test_calls_are_not_read_since_they_may_be_in_a_database_that_is_not_named(database):
     with CaptureQueriesContext(connections["default"]) as queries:
-        assert only("W020", **RUNNING)
+        assert "django_outbox.W020" in {each.id for each in check_operation(**RUNNING)}
     assert not [each for each in queries if ExternalCall._meta.db_table in each["sql"]]
