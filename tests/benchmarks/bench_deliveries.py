@@ -3,6 +3,7 @@
     python -m tests.benchmarks.bench_deliveries [--only tasks batches latency claim memory] [--rounds 3]
 
 - ``tasks``: Django tasks per second in one process, through deliveries and through the local publisher.
+  ``by hand`` does only what a worker with our guarantees must do for each task, with no claim or fan-out.
   ``no queue`` only calls the task in a transaction, which is the limit for a worker that commits each task.
 - ``batches``: a consumer with batches of 100 over one that takes each message alone, including the fan-out.
 - ``latency``: from the return of COMMIT to the start of an idle handler, through the database and through
@@ -97,18 +98,25 @@ def rate(count, outbox, way, *arguments):
 
 
 def tasks(options):
-    from tests.benchmarks.delivered_tasks import insert
+    from tests.benchmarks.delivered_tasks import insert, run_by_hand
 
     found = {}
     for way, outbox, arguments in (
-        ("local publisher", {}, ("outbox_relay", "--tasks")),
         ("deliveries", DATABASE, TOGETHER),
+        ("local publisher", {}, ("outbox_relay", "--tasks")),
     ):
         empty()
         with transaction.atomic():
             for number in range(1500):
                 insert.enqueue(number)
         found[way] = rate(1500, outbox, "tasks", *arguments)
+    empty()
+    deliveries(destination(), 1500)
+    rows = sql("SELECT id, message_id::text FROM django_outbox_delivery ORDER BY id")
+    sql("ANALYZE")
+    began = time.perf_counter()
+    run_by_hand(rows)
+    found["by hand"] = 1500 / (time.perf_counter() - began)
     began = time.perf_counter()
     for number in range(1500):
         with transaction.atomic():
