@@ -9,7 +9,7 @@ import json
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -73,7 +73,7 @@ class Message:
 
         This discards any changes that a handler has made to the cached payload.
         """
-        return replace(self) if "payload" in self.__dict__ else self
+        return self._copy() if "payload" in self.__dict__ else self
 
     def identified(self) -> Message:
         """Return the message with the ``id`` and ``event_id`` that consumers see on every
@@ -87,9 +87,12 @@ class Message:
         event_id = str(self.id)
         is_random = self.id.version in _RANDOM_VERSIONS
         identity = self.id if is_random else event_identity(self.source, event_id)
-        # This runs for every message, and replace() is several times slower.
+        return self._copy(id=identity, event_id=event_id)
+
+    def _copy(self, **changes: object) -> Message:
+        # This runs for every message, and dataclasses.replace() is several times slower.
         copy = object.__new__(type(self))
-        vars(copy).update(vars(self), id=identity, event_id=event_id)
+        vars(copy).update(vars(self), **changes)
         vars(copy).pop("payload", None)
         return copy
 
