@@ -16,6 +16,7 @@ from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.pause_targets import held_topics
+from django_outbox.pauses.state import delete_pauses
 from django_outbox.times import with_zone
 
 __all__ = ["active_pauses", "pause", "resume"]
@@ -61,6 +62,8 @@ def pause(
     def write() -> Pause:
         with database.atomic():
             # The row is never changed in place, because relays recognise a changed pause by its new id.
+            # The old row comes first, because relays also lock the rows in the order of their ids.
+            _end_pauses(pauses.filter(kind=kind, name=name))
             new = pauses.create(
                 kind=kind,
                 name=name,
@@ -69,7 +72,6 @@ def pause(
                 reason=reason,
                 ends_at=ends_at,
             )
-            _end_pauses(pauses.filter(kind=kind, name=name).exclude(pk=new.pk))
             return _with_aware_times(pauses.get(pk=new.pk))
 
     with audited("pause", f"{kind.value} {name}", by=actor, reason=reason) as entry:
@@ -170,7 +172,8 @@ def _end_pauses(pauses: PauseQuerySet) -> int:
     Other ended pauses are deleted.
     """
     ended = pauses.active().update(ends_at=DatabaseNow())
-    Pause.objects.using(pauses.db).filter(topics="", ends_at__lte=DatabaseNow()).delete()
+    over = Pause.objects.using(pauses.db).filter(topics="", ends_at__lte=DatabaseNow())
+    delete_pauses(pauses.db, over.values_list("id", flat=True))
     return ended
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from time import monotonic
@@ -54,6 +54,16 @@ class Paused:
             *(f"consumer {name}" for name in sorted(self.consumers)),
             *(f"queue {name}" for name in sorted(self.queues)),
         ]
+
+
+def delete_pauses(alias: str, ids: Iterable[int]) -> None:
+    """Delete the rows of these pauses from the database ``alias``.
+
+    Each is deleted by its own statement. MySQL would otherwise scan the small table and lock other
+    rows, which causes deadlocks between a relay and an operator.
+    """
+    for pause_id in sorted(ids):
+        Pause.objects.using(alias).filter(id=pause_id).delete()
 
 
 def read_pauses(alias: str) -> Paused:

@@ -23,10 +23,10 @@ from django_outbox.batches import Batch, Limits
 from django_outbox.databases import Database
 from django_outbox.databases.clock import as_parameter
 from django_outbox.databases.parking import SHIFT
-from django_outbox.models import OutboxMessage, Pause
+from django_outbox.models import OutboxMessage
 from django_outbox.pauses.deliveries import restore_deliveries
 from django_outbox.pauses.messages import CHUNK, Row, held_back, move, rows_of
-from django_outbox.pauses.state import INTERVAL, Paused, PauseWatch, locked_pauses
+from django_outbox.pauses.state import INTERVAL, Paused, PauseWatch, delete_pauses, locked_pauses
 from django_outbox.routing import TopicSelection
 
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -162,7 +162,7 @@ class PauseGate:
         # Restoring a row can free rows that this pass has already left behind.
         self._schedule(sweep, at_once=sweep.has_moved)
         if paused.ended and not sweep.has_moved and not (rows and paused.topics.is_nothing):
-            Pause.objects.using(database.alias).filter(id__in=paused.ended).delete()
+            delete_pauses(database.alias, paused.ended)
         sweep.has_moved = False
 
     def _schedule(self, sweep: _Sweep, *, at_once: bool) -> None:
