@@ -34,7 +34,11 @@ class ThemedServer:
         self.theme, self.url = theme, url
 
 
-@pytest.fixture(params=["django", "unfold", "jazzmin", "grappelli"])
+# Unfold changes the admin most. The other browser tests use Django's own theme.
+OTHERS = [pytest.param(name, marks=pytest.mark.deep) for name in ("django", "jazzmin", "grappelli")]
+
+
+@pytest.fixture(params=["unfold", *OTHERS])
 def server(request, database, monkeypatch):
     monkeypatch.setenv("TEST_ADMIN_THEME", request.param)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "tests.browser.themed_site")

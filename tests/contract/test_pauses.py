@@ -181,6 +181,7 @@ def test_paused_messages_are_never_late():
 
 
 @pytest.mark.thorough
+@pytest.mark.deep_on("mongodb")
 def test_running_relays_keep_the_order_while_pauses_come_and_go():
     chance = random.Random(24)
     with closing(Stop()) as stop:

@@ -455,7 +455,7 @@ def test_the_whole_worker_is_killed_and_the_next_one_goes_on(
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
-@pytest.mark.parametrize("kind", ["quorum", "classic"])
+@pytest.mark.parametrize("kind", ["quorum", pytest.param("classic", marks=pytest.mark.deep)])
 def test_time_limits_are_failed_attempts_and_come_to_an_end(
     database: Database, rabbitmq: Broker, workers: Workers, kind: str
 ) -> None:

@@ -17,14 +17,14 @@ pytestmark = pytest.mark.thorough
 
 ROOT = Path(__file__).parents[2]
 PROJECTS = [
-    "the defaults",
+    pytest.param("the defaults", marks=pytest.mark.deep),
     "naive times",
-    "another time zone",
+    pytest.param("another time zone", marks=pytest.mark.deep),
     "a replica that lags",
     "an outbox in a second database",
     "a transaction around each request",
-    "users of its own",
-    "an admin site of its own",
+    pytest.param("users of its own", marks=pytest.mark.deep),
+    pytest.param("an admin site of its own", marks=pytest.mark.deep),
     "another language",
     "a pool of connections",
     "autocommit off",

@@ -342,7 +342,7 @@ def test_the_census_counts_by_key(rings: Any):
     assert source(name="notes").census("default").kids == {"a": 3, "b": 2}
 
 
-@pytest.mark.parametrize("model_pk", [False, True])
+@pytest.mark.parametrize("model_pk", [pytest.param(False, marks=pytest.mark.deep), True])
 @pytest.mark.usefixtures("destroys_keys")
 def test_a_key_is_destroyed_only_when_no_value_names_it(
     model_pk: bool, rings: Any, monkeypatch: pytest.MonkeyPatch
@@ -391,6 +391,7 @@ def is_given_up() -> bool:
 
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
+@pytest.mark.deep_on("mysql", "sqlite", "mongodb")
 def test_what_an_old_process_seals_before_it_notices_keeps_the_key(rings: Any):
     token = seal(b"y", keyring().keys["a"], Customer._meta.get_field("notes").seal_context)
     waited: list[float] = []
@@ -410,6 +411,7 @@ def test_what_an_old_process_seals_before_it_notices_keeps_the_key(rings: Any):
 
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
+@pytest.mark.deep_on("mysql", "sqlite", "mongodb")
 def test_a_destroy_that_is_interrupted_leaves_the_key_as_it_was():
     def interrupted(seconds: float) -> None:
         raise KeyboardInterrupt
@@ -421,6 +423,7 @@ def test_a_destroy_that_is_interrupted_leaves_the_key_as_it_was():
 
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
+@pytest.mark.deep_on("mysql", "sqlite", "mongodb")
 def test_a_destroy_that_was_killed_is_ended_or_taken_back_by_the_next():
     row = Customer.objects.get()
     anew = stored(row, "notes")
@@ -472,6 +475,7 @@ class Payloads:
 
 
 @pytest.mark.usefixtures("destroys_keys")
+@pytest.mark.deep_on("mysql", "sqlite", "mongodb")
 def test_a_registered_source_is_counted_reencrypted_and_holds_its_key(rings: Any):
     payloads = Payloads()
     rotation.register_source(payloads)
