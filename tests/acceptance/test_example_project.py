@@ -166,6 +166,7 @@ def run_as_a_service(postgresql_url: str, **broker: str) -> None:
         assert count("django_outbox_processedmessage") == 2
 
 
+@pytest.mark.deep
 def test_the_example_passes_its_tests_on_mongodb(mongodb: Any) -> None:
     url = f"{mongodb['HOST']}example"
     assert "OK" in manage_well("test", "--noinput", "example_project", DATABASE_URL=url)
@@ -212,6 +213,7 @@ def test_two_variables_take_the_example_to_mongodb_and_kafka(mongodb: Any, tmp_p
         assert personal not in everything
 
 
+@pytest.mark.deep
 def test_a_third_variable_leaves_the_example_to_debezium(postgresql_url: str) -> None:
     variables = {
         "DATABASE_URL": postgresql_url,

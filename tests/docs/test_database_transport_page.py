@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/database-transport.md").read_text("utf-8")
@@ -26,6 +28,7 @@ def notes(count):
     return f"from shop.models import Note; assert Note.objects.count() == {count}"
 
 
+@pytest.mark.thorough
 def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tmp_path):
     lines = re.findall(r"^\$ python manage.py (outbox_.+)$", PAGE, re.MULTILINE)
     together, *separate = [f"$ {line} --once" for line in lines if "--tasks" not in line]

@@ -8,6 +8,7 @@ from io import StringIO
 from pathlib import Path
 from typing import Any
 
+import pytest
 from django.core.management import call_command
 from django.db import transaction
 
@@ -38,6 +39,7 @@ def test_every_state_is_shown_with_its_meaning() -> None:
     assert rows == [(state.label, state.meaning) for state in MessageState]
 
 
+@pytest.mark.thorough
 def test_dead_letters_are_seen_put_back_to_work_and_discarded(
     database: Any, plant: Plant, workers: Workers, outbox_settings: Any
 ) -> None:

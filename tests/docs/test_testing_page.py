@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.pages import Reader, section
 
 SETTINGS = """
@@ -11,6 +13,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.s
 """
 
 
+@pytest.mark.thorough
 def test_the_consumer_of_another_teams_event_is_tested_with_the_keys_of_the_page(tmp_path):
     (tmp_path / "manage.py").touch()  # by which pytest-django finds the project
     (tmp_path / "ledger").mkdir()

@@ -68,6 +68,7 @@ def wait_for_ends(worker: Process, count: int) -> None:
 
 
 @ON_SERVERS
+@pytest.mark.deep_on("mysql", "sqlite")
 def test_an_event_takes_effect_once_and_a_stopped_worker_leaves_nothing_behind(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -287,6 +288,7 @@ def test_a_task_class_has_the_inbox_name_that_it_says(
 
 
 @ON_SERVERS
+@pytest.mark.deep_on("mysql", "sqlite")
 def test_two_processes_get_the_same_message_and_it_is_handled_once(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -302,6 +304,7 @@ def test_two_processes_get_the_same_message_and_it_is_handled_once(
     assert len(workers.diary.entries("handled", message.id)) == 1
 
 
+@pytest.mark.deep
 def test_a_worker_that_fetches_more_than_it_can_handle_in_time_says_what_to_set(
     database: Database, plant: Plant, workers: Workers
 ) -> None:

@@ -163,6 +163,7 @@ def test_order_and_effects_survive_a_new_member_and_the_death_of_the_old_one(
     assert applied(messages) == {str(each): list(range(1, 13)) for each in range(1, 9)}
 
 
+@pytest.mark.deep
 def test_a_partition_that_is_taken_away_in_mid_work_has_its_effect_once(
     database: Database, group: Group, workers: Workers, tmp_path: Path
 ) -> None:
@@ -184,6 +185,7 @@ def test_a_partition_that_is_taken_away_in_mid_work_has_its_effect_once(
     assert len(workers.diary.entries("handled")) == 2
 
 
+@pytest.mark.deep
 def test_what_kills_its_consumer_is_given_up_and_its_neighbours_are_not(
     database: Database, group: Group, workers: Workers
 ) -> None:

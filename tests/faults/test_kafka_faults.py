@@ -66,6 +66,7 @@ def test_a_dead_letter_too_large_for_its_topic_says_where_the_message_is(
     assert header(letter, "x-outbox-reason").endswith(place)
 
 
+@pytest.mark.deep
 def test_what_cannot_be_committed_comes_again_and_has_its_effect_once(
     database: Database, cluster: FaultyCluster, group: Group, workers: Workers
 ) -> None:

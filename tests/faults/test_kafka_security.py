@@ -112,6 +112,7 @@ def test_a_password_that_stops_being_right_is_an_outage_and_loses_nothing(
 
 
 @pytest.mark.parametrize("reason", [LOGIN_REFUSED, TLS_FAILED])
+@pytest.mark.deep
 def test_whoever_is_not_let_in_says_why_and_tells_no_secret(
     database: Database, broker: KafkaBroker, workers: Workers, tmp_path: Path, reason: str
 ) -> None:

@@ -38,6 +38,7 @@ def published() -> int:
     return OutboxMessage.objects.filter(status=Status.PUBLISHED).count()
 
 
+@pytest.mark.thorough
 def test_beats_relays_may_overlap_and_every_message_is_published_once(
     database: Database, plant: Plant, workers: Workers
 ) -> None:

@@ -39,6 +39,7 @@ def listed(letters, *arguments):
     return [letter in out.getvalue() for letter in letters]
 
 
+@pytest.mark.thorough
 def test_the_command_lists_both_or_the_one_that_is_named(plant, letters):
     dead = plant.dead_letter_queue
     assert listed(letters) == listed(letters, "--queue", plant.queue) == [True, True]
@@ -47,6 +48,7 @@ def test_the_command_lists_both_or_the_one_that_is_named(plant, letters):
     assert read_brokers().dead_letters == {dead: 1, f"default:{dead}": 1}
 
 
+@pytest.mark.thorough
 def test_the_admin_requeues_kafkas_dead_letter_and_leaves_the_other(browse, plant, kafka, letters):
     client, dead = browse("view", "requeue"), plant.dead_letter_queue
     link = f"?queue=default%3A{dead}"

@@ -105,6 +105,7 @@ def test_the_units_of_durations_are_translated(pseudo_locale):
     assert shown == ["⟦500 ms⟧", "⟦1 min⟧ ⟦30 s⟧", "⟦1 d⟧ ⟦1 h⟧"]
 
 
+@pytest.mark.thorough
 def test_pages_in_a_pseudo_locale_show_only_translated_text_and_data(
     database, client, pseudo_locale, monkeypatch
 ):

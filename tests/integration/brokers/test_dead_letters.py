@@ -301,6 +301,7 @@ def test_letters_of_a_queue_that_others_declared_go_back_to_where_rabbitmq_took_
 
 
 @pytest.mark.skipif(shutil.which("rabbitmqctl") is None, reason="makes a user with rabbitmqctl")
+@pytest.mark.thorough
 def test_a_missing_permission_is_told_and_nothing_is_touched(plant, outbox_settings):
     parts = urlsplit(plant.broker.url)
     user, vhost = f"outbox_{uuid4().hex[:8]}", parts.path[1:]

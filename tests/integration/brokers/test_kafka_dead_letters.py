@@ -71,6 +71,7 @@ def test_a_letter_that_is_requeued_reaches_its_group_alone_as_if_it_were_new(gro
     assert read_brokers().dead_letters == {group.dead_letter_topic: 1}
 
 
+@pytest.mark.thorough
 def test_what_is_done_with_stays_done_however_often_people_look(group: Group) -> None:
     give_up(group, *[received() for _ in range(250)])
     assert "Discarded 250" in command("--discard", "--all", "--reason", "merged")
@@ -113,6 +114,7 @@ def test_a_missing_permission_for_the_group_is_reported_with_the_groups_name(out
         cluster.stop()
 
 
+@pytest.mark.thorough
 def test_letters_are_moved_to_the_table_once_and_requeued_from_there(
     group: Group, database: Any, outbox_settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

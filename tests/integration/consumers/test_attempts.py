@@ -64,6 +64,7 @@ def test_an_attempt_that_ended_its_process_after_the_commit_has_succeeded(
 
 
 @pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@pytest.mark.thorough
 def test_an_attempt_that_another_worker_still_makes_has_no_result_yet(database: Database) -> None:
     handling, go_on = threading.Event(), threading.Event()
 

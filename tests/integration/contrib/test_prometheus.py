@@ -257,6 +257,7 @@ def test_the_app_fills_the_default_registry():
     assert "django_outbox_published" not in REGISTRY._names_to_collectors
 
 
+@pytest.mark.thorough
 def test_processes_that_share_a_directory_are_summed_up(tmp_path):
     script = (
         "import django; django.setup()\n"

@@ -37,6 +37,7 @@ def backlog(database: Database) -> Database:
 
 
 @on_every_database
+@pytest.mark.deep_on("mysql", "sqlite")
 def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_for_each_row(
     backlog: Database,
 ) -> None:

@@ -91,6 +91,7 @@ def test_the_work_of_a_claim_does_not_grow_with_the_messages_that_back_off(
     assert 0 < many < 1.2 * few
 
 
+@pytest.mark.thorough
 def test_searching_selects_the_same_rows_as_the_sets(database, monkeypatch):
     rng, now = random.Random(23), read_clock(database.alias)
     fill(900)

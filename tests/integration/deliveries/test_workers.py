@@ -281,6 +281,7 @@ def work_until_killed(say, batch):
 @pytest.mark.parametrize(
     ("batch", "crashes"), [(0, 2), pytest.param(10, 3, marks=pytest.mark.thorough)]
 )
+@pytest.mark.thorough
 def test_a_handler_that_kills_its_process_uses_up_only_its_own_attempts(batch, crashes):
     declare_killer(batch or None)
     send(1, 2, 3, 4)

@@ -21,6 +21,7 @@ __all__ = ["kafka", "workers"]
 
 
 @pytest.mark.usefixtures("project")
+@pytest.mark.thorough
 def test_outbox_consume_runs_tasks_from_kafka(kafka: KafkaBroker, settings: Any, workers: Workers):
     group = Group(kafka)
     group.settings["QUEUES"] = {group.queue: {"CONSUMERS": ["django-tasks"]}}

@@ -308,6 +308,7 @@ def test_a_task_that_is_given_up_before_its_relay_has_stamped_it_has_failed(plan
     assert (result.status, len(result.errors)) == (FAILED, 1)
 
 
+@pytest.mark.thorough
 def test_a_task_that_kills_each_of_its_workers_has_failed_and_says_why(
     plant: Plant, settings, workers: Workers
 ):

@@ -131,6 +131,7 @@ MISSING = {
 
 
 @pytest.mark.parametrize("what", MISSING)
+@pytest.mark.thorough
 def test_values_whose_key_is_missing_or_another_one_are_an_error_everywhere(what: str, rings: Any):
     """Each names the key, the column and how many values there are."""
     Customer.objects.bulk_create([Customer(tax_id=f"{number}") for number in range(3)])
@@ -160,6 +161,7 @@ def test_values_whose_key_is_missing_or_another_one_are_an_error_everywhere(what
 
 
 @pytest.mark.usefixtures("destroys_keys")
+@pytest.mark.thorough
 def test_a_disabled_key_with_values_is_a_warning_and_a_destroyed_one_without_any_is_nothing(
     rings: Any, monkeypatch: pytest.MonkeyPatch
 ):

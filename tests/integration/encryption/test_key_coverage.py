@@ -118,6 +118,7 @@ def test_the_last_value_under_a_retired_key_does_not_stop_migrate_if_damaged(old
 
 
 @on_postgresql
+@pytest.mark.thorough
 def test_a_missing_table_does_not_count_as_empty(old_value):
     # Committed, because another alias of this database would wait for the lock.
     with connection.cursor() as cursor:
@@ -129,6 +130,7 @@ def test_a_missing_table_does_not_count_as_empty(old_value):
 
 
 @on_postgresql
+@pytest.mark.thorough
 def test_a_table_in_another_schema_does_not_count_as_empty(old_value):
     copy = f"CREATE TABLE acme.{TABLE} AS SELECT * FROM {TABLE}"
     with changed("CREATE SCHEMA acme", copy, f"DELETE FROM {TABLE}"):
@@ -137,6 +139,7 @@ def test_a_table_in_another_schema_does_not_count_as_empty(old_value):
 
 
 @on_postgresql
+@pytest.mark.thorough
 def test_rows_that_row_level_security_hides_do_not_count_as_absent(old_value):
     role = services.session_name("outbox_rls")
     with changed(

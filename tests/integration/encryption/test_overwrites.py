@@ -196,6 +196,7 @@ with keys(new):
 """
 
 
+@pytest.mark.thorough
 def test_history_packages_record_a_row_with_unreadable_values(tmp_path):
     apps = ["django.contrib.contenttypes", "django.contrib.auth", "simple_history", "reversion"]
     with small_project(tmp_path, "sqlite", *apps, "crm") as project:

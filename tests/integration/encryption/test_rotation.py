@@ -344,6 +344,8 @@ def test_the_census_counts_by_key(rings: Any):
 
 @pytest.mark.parametrize("model_pk", [pytest.param(False, marks=pytest.mark.deep), True])
 @pytest.mark.usefixtures("destroys_keys")
+@pytest.mark.thorough
+@pytest.mark.deep_on("mysql", "sqlite")
 def test_a_key_is_destroyed_only_when_no_value_names_it(
     model_pk: bool, rings: Any, monkeypatch: pytest.MonkeyPatch
 ):
@@ -476,6 +478,7 @@ class Payloads:
 
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.deep_on("mysql", "sqlite", "mongodb")
+@pytest.mark.thorough
 def test_a_registered_source_is_counted_reencrypted_and_holds_its_key(rings: Any):
     payloads = Payloads()
     rotation.register_source(payloads)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.small_project import SETTINGS, small_project
 
 USER = """
@@ -25,6 +27,7 @@ class User(AbstractBaseUser):
 """
 
 
+@pytest.mark.thorough
 def test_a_taken_address_is_told_as_a_plain_one_is(tmp_path: Path):
     with small_project(tmp_path, "sqlite", "crm") as project:
         project.env["APPS"] += ",django.contrib.contenttypes,django.contrib.auth"

@@ -99,6 +99,7 @@ def rewrap():
 
 
 @on_every_database
+@pytest.mark.thorough
 def test_after_the_wrapping_key_is_destroyed_a_dump_opens_only_for_the_other_person(
     rings, tmp_path, destroys_keys
 ):

@@ -254,6 +254,7 @@ def test_a_value_of_another_library_moves_to_the_key_of_its_person(monkeypatch):
     assert (stored(ada, "name")[:5], Patient.objects.get().name) == ("ob1.s", "Ada")
 
 
+@pytest.mark.thorough
 def test_the_other_keyrings_can_still_be_rotated(settings):
     ada, bob = patient("Ada"), patient("Bob")
     rows = [admit(person, topic) for person in (ada, bob) for topic in (OWN, SHARED)]

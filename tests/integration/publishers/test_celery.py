@@ -73,6 +73,7 @@ def task_queue(rabbitmq: Broker) -> str:
     return name
 
 
+@pytest.mark.thorough
 def test_a_round_of_calls_is_confirmed_and_arrives_in_order(
     rabbitmq: Broker, publisher: Publish
 ) -> None:
@@ -187,6 +188,7 @@ def test_how_long_a_publish_may_take_is_known_whatever_the_broker(
         assert made.longest_publish > half_of_the_lease
 
 
+@pytest.mark.thorough
 def test_a_broker_that_is_away_is_an_outage(publisher: Publish, app_on: Callable[..., str]) -> None:
     for options in (
         {"URL": "amqp://somebody:secret@127.0.0.1:1/", "QUEUE": "tasks"},

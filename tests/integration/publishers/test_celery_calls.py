@@ -126,6 +126,7 @@ def test_what_a_running_task_calls_is_run_and_what_it_is_replaced_or_retried_by_
     assert retried.get(timeout=PATIENCE) == 2
 
 
+@pytest.mark.thorough
 def test_a_setting_against_calls_outside_of_transactions_lets_workers_tell_of_killed_tasks(
     rabbitmq: Broker, results: str, workers: Workers, database: Database
 ) -> None:
@@ -326,6 +327,7 @@ def test_a_queue_that_no_worker_has_made_yet_is_made(
     assert [(call.status, call.attempts) for call in calls_in_table()] == [(Status.PUBLISHED, 1)]
 
 
+@pytest.mark.thorough
 def test_a_round_does_not_wait_for_ever_for_a_queue_to_be_made(
     rabbitmq: Broker, app_on: Callable[..., Any]
 ) -> None:
@@ -443,6 +445,7 @@ def test_a_broadcast_to_nobody_is_over(rabbitmq: Broker, app_on: Callable[..., A
     assert [call.status for call in calls_in_table()] == [Status.PUBLISHED]
 
 
+@pytest.mark.thorough
 def test_outside_of_a_transaction_a_setting_chooses(
     app_on: Callable[..., Any], outbox_settings: Callable[..., None]
 ) -> None:
@@ -508,6 +511,7 @@ print(app.connection_for_read().default_channel.basic_get("calls").headers["task
     assert done.stdout == "calls.add\n", done.stderr
 
 
+@pytest.mark.thorough
 def test_tasks_can_be_left_out_and_the_relays_own_always_are(
     app_on: Callable[..., Any], outbox_settings: Callable[..., None]
 ) -> None:

@@ -155,6 +155,7 @@ def publish_until_confirmed(publishing: KafkaPublisher, messages: list[Message])
 
 
 @pytest.mark.parametrize("how", ["refuse", "stall"])
+@pytest.mark.thorough
 def test_an_outage_is_told_as_one_and_the_same_publisher_goes_on_afterwards(
     kafka: KafkaBroker, publisher: Any, how: str
 ) -> None:

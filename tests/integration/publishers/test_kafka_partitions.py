@@ -70,6 +70,7 @@ def relay_until_published(rows):
 
 
 @pytest.mark.parametrize("outage", ["leader down", "too few replicas", thorough("no leader")])
+@pytest.mark.thorough
 def test_messages_wait_in_order_and_keep_their_attempts(database, cluster, outbox_settings, outage):
     begin, end = OUTAGES[outage]
     backend = "django_outbox.publishers.kafka.KafkaPublisher"
@@ -99,6 +100,7 @@ def test_messages_wait_in_order_and_keep_their_attempts(database, cluster, outbo
 
 
 @pytest.mark.parametrize("partitioner", ["murmur2", thorough("consistent")])
+@pytest.mark.thorough
 def test_a_partition_that_is_known_to_be_down_gets_only_trials(cluster, monkeypatch, partitioner):
     def messages(partition):
         return [make_message(aggregate_id=key) for key in keys(partition, 10, partitioner)]

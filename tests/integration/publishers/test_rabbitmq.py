@@ -68,6 +68,7 @@ def test_a_large_body_goes_in_many_frames(rabbitmq, rabbitmq_publisher):
     assert [len(body) for _, body in rabbitmq.take(queue)] == [2_000_002, 13]
 
 
+@pytest.mark.thorough
 def test_two_threads_publish_at_once_over_one_connection(rabbitmq, rabbitmq_publisher):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange)

@@ -88,6 +88,7 @@ MIGRATE = ("$ makemigrations shop", "$ migrate", "$ migrate --database beta")
 
 
 @pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])
+@pytest.mark.thorough
 def test_a_schema_for_each_tenant(schemas, outbox_in):
     settings = EXAMPLES["settings.py, with django-tenants"]
     steps = commands("A schema for each tenant")
@@ -106,6 +107,7 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
     )
 
 
+@pytest.mark.thorough
 def test_key_commands_cover_django_tenants_without_the_setting(schemas):
     write_shop(schemas, EXAMPLES["settings.py, with django-tenants"] + "del OUTBOX_TENANTS\n")
     schemas.run(
@@ -115,6 +117,7 @@ def test_key_commands_cover_django_tenants_without_the_setting(schemas):
     )
 
 
+@pytest.mark.thorough
 def test_a_database_for_each_tenant(databases):
     write_shop(databases, DATABASES + EXAMPLES["settings.py, with a database for each tenant"])
     databases.run(
@@ -127,6 +130,7 @@ def test_a_database_for_each_tenant(databases):
     )
 
 
+@pytest.mark.thorough
 def test_without_the_hook_the_inbox_follows_the_relay_into_its_database(databases):
     write_shop(databases, DATABASES + 'DATABASE_ROUTERS = ["tenancy.Router"]\n')
     databases.run(*MIGRATE[:2], "$ migrate --database acme", *scenarios("relay_without_hook"))

@@ -79,11 +79,13 @@ def failures_of(folder, tests, alias):
 @pytest.mark.parametrize(
     ("alias", "tests"), [("default", DECLARED), ("events", DECLARED + MARKED)], ids=["one", "two"]
 )
+@pytest.mark.thorough
 def test_the_fixture_alone_gets_a_test_database(tmp_path, alias, tests):
     assert set(failures_of(tmp_path, tests, alias)) == {""}
     assert not list(tmp_path.glob("real-*"))
 
 
+@pytest.mark.thorough
 def test_a_test_without_a_test_database_is_refused(tmp_path):
     failures = failures_of(tmp_path, UNDECLARED, "default")
     assert len(failures) == 5
