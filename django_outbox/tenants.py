@@ -84,8 +84,8 @@ def scoped_id(given: UUID, tenant: str | None) -> UUID:
     """Derive a UUID from an id and a tenant, so that equal ids of two tenants become different.
 
     Without a tenant, the id is returned unchanged. A derived UUID is marked as version 4, because
-    ``event_identity`` leaves such UUIDs unchanged in consumers. The result is stored in the
-    database, so the derivation must never change.
+    consumers keep such a message id, whereas they replace most others (see ``event_identity()``).
+    The result is stored in the database, so the derivation must never change.
     """
     if tenant is None:
         return given

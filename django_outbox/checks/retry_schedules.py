@@ -21,8 +21,8 @@ from django_outbox.publishers.registry import all_brokers
 def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn about consumers whose ``retry`` delays add up to more than their queue can support.
 
-    In an ordered RabbitMQ queue, the limit is the consumer timeout. In a queue that several
-    consumers read, it is the inbox's retention period.
+    In an ordered RabbitMQ queue, the total must not exceed RabbitMQ's ``consumer_timeout``. In a
+    queue that several consumers read, it must not exceed the inbox's retention period.
     """
     try:
         consumers = all_consumers()

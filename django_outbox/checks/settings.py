@@ -64,7 +64,7 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
 
 
 def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that each publisher class can be imported, is complete and accepts its options."""
+    """Check that each publisher class imports, has the required methods and accepts its options."""
     for alias, config in outbox_settings().publishers.items():
         yield from _check_publisher(alias, config)
 

@@ -558,10 +558,10 @@ def _fields_in(migrations: Iterable[Any]) -> Iterator[EncryptedField]:
 
 
 def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) -> str | None:
-    """Detect stored values that were encrypted under an old name of the field, and return it.
+    """Return the field's former ``context`` if stored values are still encrypted for it, or None.
 
-    That name is the field's former ``context``. A sample of the values is decrypted with each name
-    in ``known``. Return None if no value needs a name other than the field's own.
+    ``known`` holds the candidates: the ``app.model.field`` names that the field may have had. Each
+    is tried on a sample of the values in the database ``alias``.
     """
     ring, own = conf.keyring(), source.field.seal_context
     for raw in filter(crypto.looks_sealed, source.stored(alias, sample=True)):

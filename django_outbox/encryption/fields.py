@@ -63,9 +63,10 @@ logger = logging.getLogger("django_outbox.encryption")
 
 
 class OwnContext(str):
-    """The default value of a field's ``context``, which compares equal to every other string.
+    """The type of a field's default ``context``: a string that compares equal to any string.
 
-    The context is the column name that values are encrypted for, by default ``app.model.field``.
+    The context is the column name that values are encrypted for, by default ``app.model.field``. It
+    therefore changes when the field is renamed.
 
     ``makemigrations`` detects a renamed field only if its deconstructed arguments are equal, and it
     writes any changed argument into the next migration. With an ordinary string, renames would not

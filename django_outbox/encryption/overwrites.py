@@ -50,10 +50,10 @@ def has_mask(value: object) -> bool:
 
 
 def refuse_mask(value: object) -> None:
-    """Raise ``ValidationError`` if the text contains ``••••••`` and is not a ``SavedMask``.
+    """Raise ``ValidationError`` if the value is text that contains ``••••••``.
 
-    Such text was probably built from the placeholder of an unreadable value. Nothing is raised
-    unless ``ON_ERROR`` is ``"sentinel"``.
+    Such text was probably built from the placeholder of an unreadable value. Nothing is raised for
+    a ``SavedMask``, which marks the text as a real value, or if ``ON_ERROR`` is not ``"sentinel"``.
     """
     if has_mask(value) and not isinstance(value, SavedMask):
         raise ValidationError(MASK_REFUSED, code="masked")

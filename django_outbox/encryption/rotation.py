@@ -261,8 +261,9 @@ def _steps(source: Source, task: Task) -> Iterator[Step]:
 def census(surveyed: Survey | None = None) -> dict[str, dict[str, Census]]:
     """Count the stored values by key id, separately for each field or other ``Source``.
 
-    The result maps the source's name to its counts for each database and tenant. ``surveyed`` says
-    where the tables are. By default, they are searched for first.
+    The result maps the source's name to its counts for each database and tenant. ``surveyed`` lists
+    the databases and tenants that hold each source. If it is None, ``survey()`` is called to find
+    them.
     """
     found = (surveyed or survey(sources())).found
     counts: dict[str, dict[str, Census]] = {}
@@ -637,7 +638,10 @@ def _kids_in(raw: str) -> tuple[str, str]:
 
 
 def _bar(stored: Any) -> Any:
-    """Return an expression for the position of the ``|`` after the tag, or 0 without a tag."""
+    """Return a SQL expression for the position of the ``|`` in a stored value, or 0 without one.
+
+    The ``|`` separates the blind index tag from the ciphertext that follows it.
+    """
     head = Substr(stored, 1, crypto.TAG_LENGTH + len(crypto.AFTER_TAG))
     return StrIndex(head, Value(crypto.AFTER_TAG))
 
@@ -647,9 +651,10 @@ def _token_starts_with(stored: Any, prefix: str) -> Q:
 
 
 def kid_and_dot(stored: Any) -> Any:
-    """Return a SQL expression that extracts the key id, plus a dot, from a stored value.
+    """Return a SQL expression that extracts the key id and the dot after it from a stored value.
 
-    The result is empty if the text is not encrypted, and ``_OF_A_PERSON`` for a per-person key.
+    The expression gives an empty string if the value is not encrypted, and the placeholder
+    ``_OF_A_PERSON`` if it is encrypted with a person's own key.
     """
     rest = Substr(stored, _bar(stored) + (len(crypto.PREFIX) + 1), KID_LENGTH + 1)
     kid = Substr(rest, 1, StrIndex(rest, Value(".")))

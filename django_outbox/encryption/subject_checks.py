@@ -122,9 +122,10 @@ def check_journal(
 def _split_by_data(entries: list[journal.Entry]) -> tuple[list[journal.Entry], list[journal.Entry]]:
     """Split journal entries into two lists: persons with data in the database, and the others.
 
-    The entries are for erased keys that have no row in the database. A backup can have a person's
-    values without their key, if they are from before the subject was declared. Erasures without
-    data are only a warning, because every test database lacks them.
+    ``entries`` are erasures of persons whose key has no row in the database. A restored backup can
+    still hold such a person's values, if they were saved before the field had a ``subject``. The
+    caller reports the first list as an error. The second is only a warning, because a new database,
+    such as a test database, has no record of any erasure.
     """
     try:
         with_data = set(filter(has_restored_data, entries))

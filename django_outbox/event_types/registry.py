@@ -349,9 +349,10 @@ def version_after_upcasting(topic: str, version: int) -> int:
 
 
 def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tuple[int, Any]:
-    """Return the schema version and the JSON form of what an ``@upcasts`` function returned.
+    """Return the schema version and the JSON form of ``result``, which the upcaster ``step`` returned.
 
-    If the result is an instance of an event type's class, that class determines the version.
+    ``version`` is the version that ``step`` converted from. The new version is ``version + 1``,
+    unless ``result`` is an instance of an event type's class, which then determines the version.
     """
     __traceback_hide__ = True
     reached = version + 1

@@ -67,7 +67,8 @@ def seal_members(
 
     ``key`` is the key of the person whom the event is about. It is used if the event type declares
     a subject with ``encrypt_with="subject"``. Otherwise, or if ``key`` is None, the default keyring
-    is used, and its exception is raised if it cannot be used with the database ``using``.
+    is used. An exception is raised if that keyring may not encrypt values for the database
+    ``using``.
     """
     __traceback_hide__ = True
     if key is not None and event_type.subject is not None and event_type.subject.has_own_key:

@@ -298,7 +298,11 @@ class KafkaPublisher:
         return receipts, has_outage
 
     def _is_cluster_down(self, client: Client, began: float, has_delivered: bool) -> bool:
-        """Return whether the whole cluster is down. If it is not, record which partitions are."""
+        """After a failed send, return whether the whole cluster is down and not only some partitions.
+
+        If only some partitions are down, record which. ``began`` is the monotonic time at which the
+        send started, and ``has_delivered`` says whether Kafka accepted any of its records.
+        """
         failed = client.take_failed_partitions()
         if client.was_down_since(began) and not has_delivered:
             return True

@@ -39,7 +39,11 @@ def keeps_in_table() -> bool:
 
 
 def dead_letter_queues() -> dict[str, DeadLetterQueue]:
-    """Return the configured dead-letter queues by the names that users see. This connects to no broker."""
+    """Return a dict of the configured dead-letter queues, without connecting to a broker.
+
+    Each key is the name shown to users: the queue's name, or ``alias:name`` if an earlier broker
+    has a queue of the same name.
+    """
     brokers = {each.alias: each for each in all_brokers() if each.is_configured}
     stores = {alias: each.dead_letters() for alias, each in brokers.items()}
     return {

@@ -86,7 +86,11 @@ class DeadLetterTable:
         return {queue: self.matching(queue, Selection()).count() for queue in queues}
 
     def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
-        """Return one page of the matching dead letters, and count all of them by cause, and by topic and reason."""
+        """Return one page of the queue's dead letters that match the selection, with summary counts.
+
+        The counts cover the matches on all pages. They are grouped once by cause, and once by the
+        pair of topic and reason. Message bodies are loaded only if ``with_bodies`` is true.
+        """
         matching = self.matching(queue, selection)
         rest = matching.filter(id__gt=selection.after).order_by("id")
         rest = rest if with_bodies else rest.defer("content")
@@ -221,10 +225,11 @@ class DeadLetterTable:
         return replace(_letter(row), headers=whole.headers, body=whole.body, decode=whole.decode)
 
     def _requeue(self, step: QuerySet[StoredDeadLetter], send: SendBack, visit: Visit) -> None:
-        """Publish stored dead letters to their original queue, and mark the confirmed ones as
-        requeued.
+        """Publish the dead letters in ``step`` to their original queue by calling ``send``.
 
-        No database lock is held during the wait for the broker.
+        Those that the broker confirms are marked as requeued. The numbers of requeued and refused
+        dead letters are added to ``visit``. No database lock is held during the wait for the
+        broker.
         """
         __traceback_hide__ = True
         rows: list[StoredDeadLetter] = []

@@ -31,11 +31,11 @@ def requeue_for(
 ) -> dict[str, Visit]:
     """Requeue the dead letters of the messages for which these external requests were made.
 
-    Return the counts for each queue. Only the queues of the consumer that made a request are
-    searched.
+    Only the dead-letter queues of the consumer that made a request are searched. If ``is_bounded``
+    is true, only the first ``REACH`` dead letters of a broker's queue are read.
 
-    If a broker cannot be reached, the ``interruption`` of its queue's result says so. With
-    ``is_bounded``, only the start of a broker's queue is read.
+    Return a ``Visit`` with the counts for each queue name. If a broker is unreachable, the error is
+    in ``Visit.interruption`` and is not raised.
     """
     stores = AllDeadLetters(needs_database=True, is_bounded=is_bounded)
     wanted: defaultdict[str, set[UUID]] = defaultdict(set)
@@ -65,7 +65,7 @@ def resolution(took_effect: bool, requeued: int) -> str:
 
 
 def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
-    """Yield the dead-letter queues that can hold this consumer's messages."""
+    """Yield the dead-letter queue names in ``shown`` that can hold this consumer's messages."""
     readers = {
         name: next(
             (q.consumers for q in each.broker.queues() if q.dead_letter_queue == each.name), ()
@@ -83,10 +83,11 @@ def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
 
 
 def _message_ids(of_calls: set[UUID], store: SearchableStore, queue: str) -> Iterable[UUID]:
-    """Return the ids of the messages in this queue that belong to the given external requests.
+    """Return the message ids to select in ``queue`` to find the dead letters of external requests.
 
-    Without tenants, these are the ids in ``of_calls``. With tenants, a request stores only a hash
-    of the message id and the tenant, so the hash is computed for each dead letter and compared.
+    ``of_calls`` holds the ``message_id`` of each request. Without tenants, it is returned
+    unchanged. With tenants, a request may store a hash of the message id and the tenant instead, so
+    that hash is computed for the queue's dead letters and looked up in ``of_calls``.
     """
     hook = configured()
     if hook is None:

@@ -39,10 +39,10 @@ _SCANNED = 10_000
 
 
 def tags_to_search(text: str, using: str) -> list[str]:
-    """Return the blind index tags to search for to find the messages about the value ``text``.
+    """Return the blind index tags that find the messages whose ``index_by`` field equals ``text``.
 
     The result is meant for ``Selection.index_tags``. A tag that applies to only some event types
-    has a suffix that identifies them.
+    has a suffix that identifies those types.
     """
     __traceback_hide__ = True
     keys = verify_for_searching(keyring(INDEX), using)

@@ -138,11 +138,12 @@ class Selection:
         seconds: float,
         newest_first: bool = False,
     ) -> FoundMessages:
-        """Search for up to ``most`` messages, and start no further query after ``seconds``.
+        """Search ``among`` for up to ``most`` messages that match the filters and ``conditions``.
 
-        If the time runs out before the first match and ``since`` or ``until`` is set, a second
-        search scans only the rows of that period, with a time limit of its own. There is no second
-        search if ``after`` or ``before`` already limits the range of ids.
+        No further query starts after ``seconds``. If the time runs out before the first match and
+        the filter ``since`` or ``until`` is set, a second search scans only the rows of that
+        period, again for ``seconds``. There is no second search if the filter ``after`` or
+        ``before`` already limits the range of ids.
         """
 
         def run(selection: Selection) -> FoundMessages:

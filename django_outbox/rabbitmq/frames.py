@@ -340,9 +340,10 @@ class _Content:
 
 @lru_cache(maxsize=1024)
 def _names(method: bytes) -> tuple[str, ...]:
-    """Return the consumer tag, exchange and routing key of a ``basic.deliver`` method.
+    """Return the consumer tag, exchange and routing key of an encoded ``basic.deliver`` method.
 
-    The caller removes the delivery tag and flag first, so that the result can be cached.
+    The caller first removes the delivery tag and the ``redelivered`` flag from ``method``. They
+    differ between messages and would prevent the result from being cached.
     """
     names, at = [], len(_DELIVER)
     for _ in range(3):
@@ -406,7 +407,7 @@ class RawProperties(NamedTuple):
 
     @property
     def entries(self) -> list[tuple[str, bytes]]:
-        """The name and the original encoded entry of each header."""
+        """A pair for each header: its name, and the received bytes that encode its name and value."""
         entries, at = [], 0
         while at < len(self.table):
             name, value_at = _read_short(self.table, at)

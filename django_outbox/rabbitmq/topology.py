@@ -385,7 +385,7 @@ def read_topology(
 
 
 def _published_to(publisher: str) -> str:
-    """Return the publisher's exchange, or the default exchange if it is missing or invalid."""
+    """Return the publisher's ``EXCHANGE`` option, or ``DEFAULT_EXCHANGE`` without a valid one."""
     config = outbox_settings().publishers.get(publisher or "default")
     try:
         return _name(config.options["EXCHANGE"]) if config else DEFAULT_EXCHANGE

@@ -64,7 +64,7 @@ _PROGRESS_INTERVAL = 30.0
 
 
 def limits_of(settings: OutboxSettings, topics: TopicSelection) -> Limits:
-    """Return the limits for one claim, assuming that all brokers are up."""
+    """Return the batch size, lease and topics for a claim, assuming that all brokers are up."""
     return Limits(
         rows=settings.batch_size,
         bytes=settings.batch_bytes,
@@ -310,9 +310,10 @@ class Relay:
     def _claim(self) -> bool:
         """Claim a batch and pass it to its publishers. Return whether there was anything to do.
 
-        The result is True if a batch was claimed, or if a pause makes it worth claiming again at
-        once. It is False if no message can be claimed now, or if every publisher's broker is down
-        or has too many batches in flight.
+        The result is True if a batch was claimed, or if another claim should follow at once, for
+        example because this one only hid or restored the messages of a paused topic. It is False if
+        no message can be claimed now, or if every publisher's broker is down or has too many
+        batches in flight.
         """
         began = monotonic()
         limits = self._limits_now(self._in_flight.full_publishers)
@@ -408,7 +409,11 @@ class Relay:
             self._report_condition()
 
     def _move_cursor(self, batch: Batch | None, began: float) -> None:
-        """After a slow claim, make the next claims start at the due time that this claim reached."""
+        """If the last claim was slow, make the next claims skip the rows that it has already scanned.
+
+        Claims scan rows in order of due time. ``batch`` is what the last claim returned, and
+        ``began`` is the monotonic time at which it started.
+        """
         now = monotonic()
         if not self._moves_cursor or not self._cursor.record_claim(len(batch or ()), began, now):
             return

@@ -213,10 +213,11 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
 
 
 def _prefetch(worker: Worker, options: Mapping[str, Any]) -> int:
-    """Return ``--prefetch``, reduced on RabbitMQ to what the process handles before ``--max-messages``.
+    """Return how many messages a worker should prefetch from each queue.
 
-    RabbitMQ counts a delivery for each prefetched message that an exiting process returns. A message
-    that many processes prefetch would reach its queue's delivery limit without being tried.
+    This is ``--prefetch``, but on RabbitMQ at most ``--max-messages`` divided among all threads and
+    queues. When a process exits, RabbitMQ counts each message that it prefetched but did not handle
+    towards the queue's delivery limit. A message could thus reach that limit without being tried.
     """
     wanted: int = options["prefetch"]
     most: int | None = options["max_messages"]
@@ -245,8 +246,9 @@ class _BrokerWorkers(Workers):
     def run_due(self, stop: Stop) -> int:
         """Handle the messages that are due, and return their number.
 
-        Only the first call uses all threads. Each of them can find nothing while a partition moves
-        to another one, so only a worker that reads alone can tell that nothing is left.
+        The first call runs all workers. Later calls run only one, as does the first call if it
+        finds nothing. While the broker moves a partition from one worker to another, neither
+        receives its messages, so only a single worker can tell that no message is left.
         """
         is_first, self._has_drained = not self._has_drained, True
         if is_first and len(self.workers) > 1 and (count := super().run_due(stop)):

@@ -116,7 +116,7 @@ def declared_events() -> set[tuple[str, int]]:
 
 
 def declared_owners() -> set[Declaration]:
-    """Return the distinct arguments that were passed to ``@webhook_event``."""
+    """Return each distinct combination of ``owner`` and ``owner_model`` in ``@webhook_event``."""
     return set(_declared.values())
 
 

@@ -285,10 +285,11 @@ class Sender:
         return chosen, len(found) == room
 
     def _begin(self, ids: list[int]) -> None:
-        """Lease these endpoints, and start sending to each one that is active and can be decrypted.
+        """Lease these endpoints, and start sending to the active ones.
 
-        The others are released again, after a batch of a disabled endpoint's deliveries has been
-        marked as dead.
+        An endpoint is released again if it is not active, or if its URL or secrets cannot be
+        decrypted. Before a disabled endpoint is released, one batch of its deliveries is marked as
+        dead.
         """
         leased_at, leased = monotonic(), self._schedule.acquire(ids, self._lease)
         targets, errors = read_targets(leased)
