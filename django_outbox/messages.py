@@ -98,7 +98,7 @@ class Message:
 
     @property
     def canonical_event_id(self) -> str:
-        """The event id, in the standard spelling if it is a UUID.
+        """The event id. If it is a UUID, it is written in lower case and with hyphens.
 
         Other messages and encrypted fields refer to the event by this value.
         """

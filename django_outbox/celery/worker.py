@@ -118,11 +118,12 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
 class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
     """A Celery ``Request`` that decides when the message of a consumer task is acknowledged.
 
-    After a lost process or a hard time limit, Celery requeues the message immediately and without
-    limit. ``ConsumerMixin._process_recorded`` limits these attempts.
+    After a lost process or a hard time limit, Celery requeues the message immediately, any number
+    of times. ``ConsumerMixin._process_recorded`` limits these attempts.
 
-    Only the inbox decides whether a message is a duplicate. The task id is the event's id, so a
-    successful result under that id in the result backend may belong to another task.
+    This class turns off Celery's own deduplication, so that only the inbox detects duplicates.
+    Celery would skip a task whose id has a successful result. But the task id is the event's id, so
+    that result may belong to another task that received the same event.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

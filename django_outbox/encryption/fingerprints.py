@@ -155,8 +155,8 @@ def keys_are_missing(rings: Iterable[Keyring], using: str) -> bool:
     """Return whether these keyrings lack a key whose fingerprint is recorded in this database.
 
     A key also counts as missing if its keyring has it as disabled or destroyed, or has a different
-    key under its id. A key that the database records as destroyed counts only in that last case,
-    because ``outbox_keys destroy`` verified that no value uses it.
+    key under its id. If the database records a key as destroyed, no value uses it, so it counts
+    only if the keyring has a different key under its id.
     """
     try:
         known = known_fingerprints(using)
@@ -288,7 +288,10 @@ def _remember(use: _Use, home: str, now: float) -> None:
 
 
 def _is_in_test_case(home: str) -> bool:
-    """Return whether a ``TestCase`` is running, where a new query breaks ``assertNumQueries``."""
+    """Return whether the database with the alias ``home`` is in the transaction of a ``TestCase``.
+
+    An additional query there could make ``assertNumQueries`` fail.
+    """
     blocks: list[Any] = connections[home].atomic_blocks
     return any(getattr(block, "_from_testcase", False) for block in blocks[:1])
 

@@ -103,7 +103,11 @@ def seal_member_for_subject(
     content_key: bytes | None = None,
     nonce: bytes | None = None,
 ) -> str:
-    """Encrypt one field of an event payload with a person's own key, and return the JWE string."""
+    """Encrypt one field of an event payload with a person's own key, and return the JWE string.
+
+    ``secret`` is the person's key, and ``key_id`` is its id. The other arguments are those of
+    ``seal_member()``.
+    """
     __traceback_hide__ = True
     header = _header_text(key_id, topic, message_id, pointer, ',"per":"subject"')
     wrapping = derive_uncached(secret, "payload", topic)

@@ -28,9 +28,9 @@ class TooDeep(Exception):
 class SizeEstimate:
     """Estimates a payload's size as JSON, so that a huge one is rejected before it is serialised.
 
-    Pass ``field_values`` if the payload has not been converted to JSON types yet. That function
-    returns the values that will be serialised for an instance. In that case, the contents of every
-    mapping, sequence and set are counted as well.
+    Pass ``field_values`` if the payload still contains objects, such as dataclass instances. It is
+    a function that returns the values of an object's fields. With it, the estimate also counts the
+    contents of these objects and of every mapping, sequence and set.
     """
 
     __slots__ = ("_field_values", "keeps_its_shape")
@@ -90,9 +90,10 @@ class SizeEstimate:
         return budget
 
     def _unpack(self, value: Any, budget: int) -> tuple[int, Collection[Any] | None]:
-        """Measure a value that is not a plain dict or list, and return ``(budget left, children)``.
+        """Subtract a value's own size in bytes from ``budget``, and return the rest and its children.
 
-        The caller still has to measure the children. They are None if the value is not a container.
+        The value is not a plain dict or list. Its children are the values that it contains, which
+        the caller still has to measure, or None if it is not a container.
         """
         __traceback_hide__ = True
         if isinstance(value, SealedMember):

@@ -364,10 +364,10 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
 
 
 def _for_tenant(policy: IdempotencyPolicy) -> IdempotencyPolicy:
-    """Return the options with ``using`` set to the active tenant's database.
+    """Return the policy with ``using`` set to the active tenant's database.
 
-    The stored response then commits together with the view's changes. The policy is unchanged if no
-    tenant is active or if it names another database.
+    The stored response then commits together with the view's changes. The policy is returned
+    unchanged if no tenant is active, or if ``policy.using`` is not the default database.
     """
     if policy.using != DEFAULT_DB_ALIAS or current_tenant() is None:
         return policy

@@ -110,7 +110,11 @@ def _packed(parts: list[str]) -> bytes:
 
 
 def _content(request: Any, plain: HttpRequest, limit: int | None) -> Iterator[bytes]:
-    """Yield the bytes that represent the body in the request's digest, without consuming it."""
+    """Yield the bytes that represent the body in the request's digest, without consuming the body.
+
+    ``plain`` is the Django request inside a REST framework ``request``, or else ``request`` itself.
+    Raise ``compat.BodyTooLarge`` if the body exceeds ``limit`` bytes.
+    """
     __traceback_hide__ = True
     body = compat.cached_body(plain)
     is_consumed = body is None and compat.has_read_started(plain)

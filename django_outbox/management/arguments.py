@@ -123,8 +123,8 @@ def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
 def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, moment: str) -> None:
     """Add the filter options that apply to both outbox messages and dead letters.
 
-    ``error`` is the wording for the help text of ``--error``, and ``moment`` is the wording for
-    ``--since`` and ``--until``.
+    The help texts use ``error`` for the text that ``--error`` searches, such as "the last error",
+    and ``moment`` for the time that ``--since`` and ``--until`` compare, such as "Enqueued".
     """
     group.add_argument(
         "--topic",

@@ -203,7 +203,7 @@ def audited(
 
 
 class _Writer:
-    """Saves an audit log entry, and later updates the same row even if the tenant has changed."""
+    """Saves an audit log entry, and updates it on later writes even if another tenant is active then."""
 
     def __init__(self, entry: AuditEntry) -> None:
         self.entry = entry
@@ -246,7 +246,11 @@ class _Writer:
 
 
 def _tenants_with_log() -> list[str | None]:
-    """Return the active tenant, or all tenants if none is active and only tenants have an audit log."""
+    """Return the names of the tenants in whose audit logs a new entry must be written.
+
+    Normally that is the active tenant, or ``[None]`` if none is active. If none is active and the
+    audit log's table exists only inside tenants, it is all tenants.
+    """
     hook, alias = configured(), outbox_alias()
     if hook is None or hook.current() is not None:
         return [current_tenant()]

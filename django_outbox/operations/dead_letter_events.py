@@ -46,7 +46,7 @@ class StoredEvent:
     def save(self, payload: Any, using: str) -> None:
         """Replace the payload in the dead letter's row, unless it was requeued or discarded meanwhile.
 
-        Check first that ``with_payload()`` can rewrite this dead letter.
+        The caller must have checked that ``with_payload(payload)`` does not return None.
         """
         __traceback_hide__ = True
         raw = self.with_payload(payload)

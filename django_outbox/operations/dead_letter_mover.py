@@ -71,9 +71,10 @@ def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: 
 
 
 def problem_of(visit: Visit) -> str:
-    """Return why ``move_queue()`` left dead letters on the broker, given its result.
+    """Return why ``move_queue()`` left dead letters on the broker. ``visit`` is its result.
 
-    Return an empty string if it was not interrupted and could store every dead letter that it read.
+    Return an empty string if the move was not interrupted and stored every dead letter that it
+    read.
     """
     refusals = (f"{messages_in_words(n)} stayed there: {why}" for why, n in visit.refused.items())
     return "; ".join(filter(None, (visit.interruption, *refusals)))
@@ -112,9 +113,10 @@ class DeadLetterMover:
         return self._move(stop, skip=set())
 
     def _empty(self, alias: str, monitor: QueueMonitor) -> set[str]:
-        """Return the ``alias:name`` of each dead-letter queue for which the broker reports no messages.
+        """Return the empty dead-letter queues of the broker ``alias``, each as ``alias:queue name``.
 
-        If the broker cannot be asked, all of its dead-letter queues are returned.
+        If the broker cannot be asked, all of its dead-letter queues are returned, so that the
+        caller skips them.
         """
         try:
             depths = monitor.read()
@@ -190,7 +192,7 @@ def _release_connections() -> None:
 def _in_words(error: Exception) -> str:
     """Return the text of one of this package's errors, or only the class name of any other error.
 
-    The text of other errors may quote a message.
+    The text of other errors could contain personal data from a dead letter.
     """
     return str(error) if isinstance(error, OutboxError | EncryptionError) else class_name(error)
 

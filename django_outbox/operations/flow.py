@@ -62,8 +62,8 @@ class ConsumerSeen:
     def is_expected(self, now: datetime) -> bool:
         """Return whether the queues that this process has read should still be monitored.
 
-        The result is False only if the process was shut down cleanly at least an hour ago. This
-        matters for queues that the settings do not list.
+        The result is False only if the process was shut down cleanly at least an hour ago. Its
+        queues are then monitored only if the settings list them or another process reports them.
         """
         return not self.has_stopped or self.seen_at > now - MISSED
 
@@ -170,8 +170,9 @@ class FlowRow:
     def is_judged_by_progress(self) -> bool:
         """Return whether to show ``without_progress`` instead of ``oldest`` as the waiting time.
 
-        That is the case if no message has been finished for longer than the oldest message is known
-        to have waited.
+        That is the case if the time since a message was last finished exceeds the oldest message's
+        wait by at least a second. It is never the case if the backlog is empty and no worker is
+        known to be connected.
         """
         stuck_for = self.without_progress
         if stuck_for is None or (self.backlog == Count(0) and not self.attached):
@@ -309,7 +310,8 @@ def _per_minute(number: int, report: Report) -> float:
 def _estimated_wait(row: FlowRow, reports: Sequence[Report], per_minute: float) -> timedelta | None:
     """Estimate from the consumers' heartbeats how long messages wait in a broker's queue.
 
-    Return None if there is too little information.
+    ``per_minute`` is the rate at which the queue's messages are handled. Return None if no
+    heartbeat reports a waiting time and the backlog is unknown.
     """
     if waits := [each.wait for each in reports if each.wait is not None]:
         return timedelta(seconds=max(waits))

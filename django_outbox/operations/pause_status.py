@@ -13,11 +13,11 @@ from django_outbox.operations.status import collect_status
 
 
 def pause_warnings(stored: Pause) -> list[str]:
-    """Return warnings about running processes that ignore pauses, to show after ``stored`` was made.
+    """Return warnings about running processes that ignore pauses, to show after saving ``stored``.
 
-    If relays apply this pause, the warning names those that are too old for it. Otherwise there is
-    one warning for each paused queue that is still being consumed. The list is empty if all is
-    well.
+    For a pause of topics, one warning names the relays whose release is too old to obey it. For any
+    other pause, there is one warning for each paused queue that is still being consumed. The list
+    is empty if there are no such relays or queues.
     """
     if older := older_relays(stored):
         text = _(

@@ -135,8 +135,10 @@ class ConnectionOptions:
         )
 
     def _for(self, address: Address) -> ConnectionOptions:
-        """Return the options for one address, with its URL's overrides and its share of the
-        timeout.
+        """Return the connection options for one address.
+
+        Options in the address's URL take precedence. ``stack_timeout`` is divided by the number of
+        addresses, so that there is time to try them all.
         """
         options = replace(self, **address.overrides)
         return replace(options, stack_timeout=options.stack_timeout / len(self.addresses))

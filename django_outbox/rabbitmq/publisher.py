@@ -328,7 +328,7 @@ class PendingConfirms:
         self.written += 1
 
     def returned(self, message_id: UUID | None, reason: str) -> None:
-        """Record that the broker returned a message as unroutable, before acknowledging it.
+        """Record that the broker returned a message as unroutable. The broker's ack is still to come.
 
         If ``message_id`` is None, all unconfirmed messages are marked as returned.
         """

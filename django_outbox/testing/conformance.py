@@ -343,10 +343,10 @@ class TransportConformance:
     def _fail_while_writes_are_refused(
         self, scenario: Scenario, fail: Callable[[int], None]
     ) -> Message:
-        """Publish a message, and make its handler fail while the transport refuses to store the
-        outcome.
+        """Publish a message whose handler fails while retries and dead letters cannot be stored.
 
-        The worker then stops. Return the message.
+        The handler calls ``fail`` with the number of the call, starting at 1, and ``fail`` raises
+        the error. Stop the worker once the handler has been called, and return the message.
         """
         refusing = self.refusing_writes()
 

@@ -1,4 +1,4 @@
-"""Connect incoming webhooks to the rest of the package."""
+"""Register the route, the decryption, the pruning and the system checks of incoming webhooks."""
 
 from __future__ import annotations
 

@@ -352,7 +352,11 @@ def _after_commit(work: Callable[[], None]) -> None:
 
 @contextmanager
 def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]]:
-    """Lock the endpoint. Yield its current row, and a function that writes only the given columns."""
+    """Lock the endpoint's row in a transaction, and yield ``(row, save)``.
+
+    ``row`` has the current ``state`` and ``revision``. ``save(**values)`` writes these values and
+    the next revision to the database, and sets them on ``endpoint`` too.
+    """
     alias = outbox_alias()
     rows = Endpoint.objects.using(alias).filter(pk=endpoint.pk)
     with database_for(alias).transaction():

@@ -123,7 +123,12 @@ class Command(BaseCommand):
         where: str,
         action: Report,
     ) -> None:
-        """Re-encrypt one field or other source in one database, and add the counts to ``action``."""
+        """Re-encrypt one field or other source of encrypted values in one database, and print the result.
+
+        ``task`` holds the options and the database alias, and ``where`` names the database in the
+        output. The numbers of changed and remaining values are added to ``action`` for the audit
+        log.
+        """
         shows_progress = verbosity == 1 and self.stderr.isatty()
 
         def report(step: rotation.Step) -> None:
@@ -149,9 +154,9 @@ class Command(BaseCommand):
 
 
 def _is_in(source: rotation.Source, location: Location, alias: str) -> bool:
-    """Return whether the database ``alias`` has the same tables of this source as ``location``.
+    """Return whether the database ``alias`` and ``location`` lead to the same tables of ``source``.
 
-    Two aliases can refer to the same database.
+    The aliases may differ, because two aliases can refer to the same database.
     """
     with location.entered():
         return tables_of(source, alias) == tables_of(source, location.alias)
