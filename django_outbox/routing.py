@@ -131,7 +131,8 @@ def _overlap(words: Sequence[str], others: Sequence[str]) -> bool:
 def covers(patterns: Collection[str], other: str) -> bool:
     """Return whether every topic that matches ``other`` also matches one of the ``patterns``.
 
-    A ``#`` in ``other`` is tested with up to six words.
+    The answer comes from sample topics, in which each ``#`` of the pattern ``other`` is replaced by
+    zero to six words. Longer topics are not tried.
     """
     for number in range(7):
         # '~' is a word that no pattern contains, so only a wildcard can match it.

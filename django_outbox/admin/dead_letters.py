@@ -211,9 +211,10 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 
 
 def _frequent(found: FoundLetters) -> list[Group]:
-    """Return the groups that summarise a list of several pages.
+    """Return the largest groups of dead letters with the same topic and reason, for a summary.
 
-    A group without a reason is left out, because no filter selects it.
+    The list is empty if all matching dead letters fit on one page. Groups of one are left out, and
+    so are groups without a reason, because no filter selects them.
     """
     groups = [each for each in found.groups if each.number > 1 and each.reason]
     return groups[:_GROUPS_SHOWN] if found.is_paged else []
@@ -303,7 +304,8 @@ def _by_ids(chosen: list[str]) -> Selection:
 def _as_counted(filters: Selection, request: HttpRequest) -> Selection:
     """Return a selection of the dead letters that matched ``filters`` when the page was shown.
 
-    The posted form has the times that limit the selection. If one is invalid, raise ``BadRequest``.
+    The POST parameters ``shown_at`` and ``moved_until`` exclude those that were dead-lettered, or
+    moved to the database, later. Raise ``BadRequest`` if either is not a valid timestamp.
     """
     shown_at = request.POST["shown_at"]
     try:

@@ -59,9 +59,10 @@ class OutboxBackend(BaseTaskBackend):
 
     @property
     def supports_priority(self) -> bool:  # type: ignore[override] # an attribute elsewhere
-        """Return whether tasks may have a priority, which brokers would ignore.
+        """Return whether this backend accepts tasks that have a priority.
 
-        That is true if at least one task queue is routed to the local or the database publisher.
+        It does if at least one task queue is routed to the local or the database publisher. Brokers
+        ignore priorities.
         """
         try:
             settings = outbox_settings()

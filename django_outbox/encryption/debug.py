@@ -169,8 +169,10 @@ def _may_quote_values(error: BaseException | None) -> bool:
 def _masked_text(text: str, names: set[str], *, is_integrity: bool, quotes_values: bool) -> str:
     """Return a database error's text with the row values in it masked.
 
-    Quoted words are kept if they are in ``names``, the words of the SQL statement. Sections of a
-    PostgreSQL error that may quote values, such as ``CONTEXT``, are removed.
+    ``is_integrity`` says that the error is an ``IntegrityError``, and ``quotes_values`` that its
+    text may contain row values. Quoted words are kept if they are in ``names``, the words of the
+    SQL statement. Sections of a PostgreSQL error that may quote values, such as ``CONTEXT``, are
+    removed.
     """
     message, *sections = _SECTION.split(text)
     if is_integrity:

@@ -96,11 +96,11 @@ class LoadedKeys(Generic[Keys]):
         return self.keys or keys
 
     def looking_for(self, kid: str) -> Keys:
-        """Reload the keys because a value names this unknown key id, and return all of them.
+        """Reload the keys to find the unknown key id ``kid``, and return the current keys.
 
-        The key may still be missing. The reload is skipped if automatic reloading is off, or if
-        unknown ids have just caused reloads. Raise ``KeyringError`` if the provider is unreachable,
-        because the key may then exist.
+        The result may still lack ``kid``. The reload is skipped if automatic reloading is off, or
+        if this id or several other ids have caused a reload in the last few seconds. Raise
+        ``KeyringError`` if the provider is unreachable, because it may have the key.
         """
         keys = self.keys or self._first()
         if self._interval == math.inf:

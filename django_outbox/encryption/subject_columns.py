@@ -57,7 +57,11 @@ def may_be_of_other_tenant(model: type[Model]) -> bool:
 
 
 def named_subject(field: Any, identifier: Any) -> Subject | None:
-    """Convert a person's id from the field's row to a ``Subject``, or None if empty or invalid."""
+    """Return the ``Subject`` who owns a value of the encrypted ``field``.
+
+    ``identifier`` is the person's id, from the column that the field's ``subject`` option names.
+    Return None if the id is empty or invalid.
+    """
     with suppress(InvalidSubject):
         return subject_named(field, identifier)
     return None

@@ -75,8 +75,9 @@ class _Brokers(Enum):
 class KafkaSource(Source):
     """The source from which a worker receives the records of one Kafka consumer group.
 
-    Each ``Incoming`` item has its ``Delivery`` in ``handle``. Items are ordered per partition, not
-    per aggregate, because committing an offset marks all earlier records as done.
+    The ``handle`` attribute of each ``Incoming`` item is a ``kafka.received.Delivery``, which
+    identifies the record. Items are ordered per partition, not per aggregate, because committing an
+    offset marks all earlier records as done.
     """
 
     logger = logger
@@ -196,8 +197,8 @@ class KafkaSource(Source):
     def _take(self, limit: int) -> list[Delivery]:
         """Remove and return at most ``limit`` of the records that were already polled.
 
-        A partition contributes at most as many records as this process has handled from it, not
-        counting duplicates, but it may always contribute one. Batches therefore start small, in
+        Each partition has a limit too: the number of its records that this process has handled
+        successfully so far, but at least one. Batches therefore start with one record and grow, in
         case a record crashed the partition's previous owner.
         """
         polled, self._polled = self._polled, deque()
@@ -345,8 +346,8 @@ class KafkaSource(Source):
     def flush(self) -> None:
         """Commit the offsets of the records that are marked as done, unless Kafka is down.
 
-        If the offset of a retried record were lost, both the original and its copy would be
-        delivered.
+        This keeps a crash from redelivering those records. A record that was copied to a retry
+        topic would otherwise arrive twice, as the original and as the copy.
         """
         if self._client is None:
             return

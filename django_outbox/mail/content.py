@@ -203,7 +203,10 @@ def _renders_itself(message: EmailMessage) -> bool:
 
 
 def _other_attributes(message: EmailMessage) -> dict[str, Any]:
-    """Return the attributes that other backends read, such as ``tags``. Arbitrary objects are left out."""
+    """Return the message's non-standard attributes, such as ``tags``, in a form that JSON can hold.
+
+    The backends of mail services read them. Values that cannot be converted are left out.
+    """
     __traceback_hide__ = True
     found = {
         name: getattr(message, name)

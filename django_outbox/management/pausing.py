@@ -71,7 +71,8 @@ class PauseCommand(OutboxCommand):
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
         """Pause or resume the target. Subclasses implement this method.
 
-        ``target`` is empty or has one entry, such as ``{"topic": "invoice.*"}``.
+        ``target`` has one entry, such as ``{"topic": "invoice.*"}``, or is empty if the command
+        line names no target. ``by`` identifies the operator, for the audit log.
         """
         raise NotImplementedError
 

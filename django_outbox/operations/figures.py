@@ -26,7 +26,7 @@ class Count:
 
     @property
     def counted(self) -> int:
-        """Return ``number`` if it is exact. For an estimate, return a lower bound of at most ``COUNTED``."""
+        """Return the number to display: ``number``, capped at 10,000 if it is an estimate."""
         return min(self.number, COUNTED) if self.is_estimate else self.number
 
     def __str__(self) -> str:

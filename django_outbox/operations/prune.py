@@ -125,7 +125,7 @@ def register_expired(name: str, expired: Callable[[str], QuerySet[Any] | None]) 
 
     :param name: The name under which ``Pruned.others`` and the command's output count the rows.
     :param expired: A function that takes the alias of the outbox's database. It returns a queryset
-        of the rows to delete, in the order of an index, or None.
+        of the rows to delete, ordered by indexed columns, or None to delete nothing.
     """
     _registered[name] = expired
 
@@ -289,9 +289,11 @@ def _months(alias: str) -> Partitions | None:
 
 
 def _drop_months(months: Partitions, is_archived: bool, *, dry_run: bool) -> list[str]:
-    """Create the upcoming monthly partitions, drop the expired ones and return their names.
+    """Create the upcoming monthly partitions, and drop the expired ones.
 
-    With ``dry_run``, only return the names of those that would be dropped.
+    Return the names of the dropped partitions. ``is_archived`` says that an archive is configured,
+    in which case only empty partitions are dropped. With ``dry_run``, change nothing, and return
+    the names of those that would be dropped.
     """
     retention = outbox_settings().retention
     # With an archive, rows are archived and deleted individually, and only empty partitions are
@@ -324,7 +326,10 @@ def _expired_deliveries() -> Iterator[Q]:
 
 
 def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
-    """Narrow the expired messages to those that no delivery needs any more."""
+    """Narrow the expired messages to those that no delivery needs any more.
+
+    With ``dry_run``, expired deliveries are ignored, because a real run would have deleted them.
+    """
     deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"))
     if messages.name == "dead":
         # Its finished deliveries are waiting for the message to be deleted first.

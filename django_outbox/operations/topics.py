@@ -71,7 +71,10 @@ def all_bindings(*, ask_brokers: bool = False) -> list[Bindings]:
 
 
 def _alias_at(broker: Broker, aliases: Sequence[str]) -> str:
-    """Return the one among a route's publishers that sends to this broker, or else the first."""
+    """Return the publisher alias in ``aliases`` that sends to ``broker``, or else the first alias.
+
+    ``aliases`` are the publishers of one route.
+    """
     if broker.alias in aliases:
         return broker.alias
     with suppress(ImportError):  # The system checks report it.
@@ -84,8 +87,8 @@ def _alias_at(broker: Broker, aliases: Sequence[str]) -> str:
 def dead_ends(bindings: Sequence[Bindings]) -> Iterator[DeadEnd]:
     """Yield a ``DeadEnd`` for each mismatch between event types, routes, queues and consumers.
 
-    ``bindings`` is the result of ``all_bindings()``. If Celery tasks read a broker's queues, only
-    the checks that each topic has a route and a queue are made.
+    ``bindings`` is the result of ``all_bindings()``. If Celery tasks read the queues of any broker,
+    consumers are not checked, and only topics that lack a route or a queue are reported.
     """
     settings, consumers = outbox_settings(), tuple(all_consumers())
     topics = sorted({event_type.topic for event_type in all_event_types()})

@@ -23,7 +23,11 @@ from django_outbox.rabbitmq.frames import DeliveryReader, RawDelivery
 
 
 def on_close_ok(connection: Any, callback: Callable[[], object]) -> None:
-    """Call ``callback`` when the broker confirms a ``Connection.Close`` that pika did not send itself."""
+    """Call ``callback`` when the broker answers with ``Connection.CloseOk``.
+
+    Use this when you write the ``Connection.Close`` frame yourself instead of calling pika's
+    ``close()``.
+    """
     connection.callbacks.add(0, spec.Connection.CloseOk, lambda *_: callback())
 
 

@@ -115,8 +115,9 @@ def report(
     """Send the signals for a batch whose outcomes have been stored, and return the counts.
 
     ``lost`` has the ids of the rows that were not updated, because their lease was lost.
-    ``is_forwarded`` says that the rows are deliveries to one of several publishers. Their messages
-    were already reported as published.
+    ``is_forwarded`` says that the rows are deliveries for a route with several publishers. Their
+    successes count as ``forwarded`` and send no ``message_published`` signal, because it was
+    already sent for their outbox messages.
     """
     applied = [
         (each, settlements[each.row_id]) for each in batch.claimed if each.row_id not in lost
@@ -214,10 +215,11 @@ def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | N
 
 
 def prolong_lease(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
-    """Renew the batch's lease, and release the rows whose ids are in ``waiting``.
+    """Release the rows whose ids are in ``waiting``, and renew the lease of the other rows.
 
-    Call this from a background thread. Return the batch without the released rows. If the database
-    is down, return the batch unchanged; the caller tries again before the lease expires.
+    The released rows were still waiting for a publisher that runs in the relay's own thread. Call
+    this from a background thread. Return the batch without the released rows. If the database is
+    down, return the batch unchanged; the caller tries again before the lease expires.
     """
     released = {each.row_id: Released() for each in batch.claimed if each.row_id in waiting}
     kept = tuple(each for each in batch.claimed if each.row_id not in waiting)

@@ -212,8 +212,10 @@ class Worker:
                 self._leased.release(items)
 
     def _catch_up(self) -> None:
-        """Resume the messages in memory whose retry delay has passed, and repeat failed
-        acknowledgements.
+        """Continue with the messages that wait in memory and whose delay has passed.
+
+        First repeat the acknowledge, retry and dead-letter calls that failed while the source was
+        down.
         """
         waiting = self._waiting
         if waiting.held:
@@ -267,11 +269,11 @@ class Worker:
                 self._catch_up()
 
     def _batched_by(self, fetched: Fetched) -> tuple[Consumer, ...]:
-        """Return the consumers of the batch that this message can join, or ``()`` if it must be
-        handled alone.
+        """Return the consumers by which the message is grouped into a batch.
 
-        They are the message's own consumers if it is ordered, and otherwise all consumers of the
-        worker.
+        Messages with the same ordering key share a batch only if this method returns the same
+        consumers for them. The result is the message's own consumers if it is ordered, and
+        otherwise all of the worker's consumers. It is ``()`` if the message must be handled alone.
         """
         if isinstance(fetched, Undecoded) or not fetched.is_for_batches:
             return ()
@@ -337,7 +339,11 @@ class Worker:
                 self._carry_out(received, disposition)
 
     def _handle_batch(self, batch: Sequence[Received]) -> list[Received]:
-        """Run the consumers on a batch of messages, and return the messages that got no outcome."""
+        """Run the consumers on a batch, then acknowledge, retry or dead-letter its messages.
+
+        Return the messages for which nothing was decided, for example because they follow a failed
+        message and must stay in order.
+        """
         decided = set()
         for received, disposition in self._patiently(self._handlers.run, batch):
             decided.add(received.item)
@@ -475,10 +481,10 @@ class Worker:
 
 
 def share_process(workers: Sequence[Worker]) -> None:
-    """Prepare workers for running in the threads of one process, where a crash interrupts them all.
+    """Prepare workers to run as threads of one process, so that a crash is blamed correctly.
 
-    If a crash would dead-letter a redelivered message, its handler then runs while the other
-    workers wait.
+    When a redelivered message is on its last attempt, its handler runs while the other workers
+    wait. Otherwise, a crash caused by another worker's handler would dead-letter that message.
     """
     turns = Turns() if len(workers) > 1 else None
     for worker in workers:

@@ -65,7 +65,10 @@ def flow_row(name: str, database: str, oldest: timedelta) -> FlowRow:
 
 
 def _count_among(rows: QuerySet[Any], condition: Q, most: int) -> list[ScalarQuery]:
-    """Return queries that count up to ``most`` rows, and those among them that meet ``condition``."""
+    """Return two queries over the first ``most`` rows of ``rows``.
+
+    The first query counts these rows, and the second counts those that meet ``condition``.
+    """
     matches = Case(When(condition, then=True), default=False, output_field=BooleanField())
     flagged = rows.annotate(is_match=matches).values("is_match")[:most]
     return [ScalarQuery(rows.values("id")[:most]), ScalarQuery(flagged, where="is_match")]
