@@ -145,7 +145,8 @@ class Activity:
     def count(self, queue: str, consumer: str, cause: str | None = None, error: str = "") -> None:
         """Count one handled message or, if ``cause`` is given, one failed attempt.
 
-        A postponed message is not counted.
+        ``cause`` is the failure's ``Cause`` value, and ``error`` describes the failure. A postponed
+        message is not counted.
         """
         if cause == Cause.HANDLER_POSTPONED:
             return

@@ -66,10 +66,10 @@ def routed_consumers() -> list[Consumer]:
 
 
 def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:
-    """Return whether any topic that matches ``pattern`` is selected by the
-    ``(pattern, is_selected)`` rules.
+    """Return whether ``rules`` select at least one topic that matches ``pattern``.
 
-    The first rule that matches a topic decides.
+    Each rule is a topic pattern and a boolean that says whether its topics are selected. The first
+    rule that matches a topic decides.
     """
     for position, (routed, is_selected) in enumerate(rules):
         if is_selected and overlap(routed, pattern) and may_subscribe(pattern, routed):

@@ -179,10 +179,11 @@ def registered_admins() -> Iterator[Any]:
 
 
 def extend_autodetector(extension: type) -> None:
-    """Make ``makemigrations`` and ``migrate`` use a subclass of Django's autodetector.
+    """Make ``makemigrations`` and ``migrate`` use ``extension``, a subclass of Django's autodetector.
 
-    ``Command.autodetector`` is meant to be set in a subclass of the command, but only one app can
-    override a command, and packages such as django-tenants already do.
+    This patches Django's commands. The documented way is to subclass them and set
+    ``Command.autodetector``, but only one app can override a command, and packages such as
+    django-tenants already do.
     """
     from django.core.management.commands import makemigrations, migrate
 

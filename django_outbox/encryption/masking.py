@@ -255,10 +255,11 @@ class MaskingField(_FormField):
         return MASK if isinstance(value, StoredValue) else super().prepare_value(value)
 
     def clean(self, value: Any) -> Any:
-        """Clean the value. A submitted ``••••••`` that means "unchanged" skips validation.
+        """Clean the submitted value, but do not validate a mask that stands for the stored value.
 
-        That is its meaning for a value that is unreadable, or was when the form was rendered. An
-        erased value that is left blank stays erased.
+        The mask ``••••••`` stands for the stored value if that value cannot be decrypted, or if the
+        form edits an existing object, whose value may have been unreadable when the form was
+        rendered. An erased value that is left blank stays erased.
         """
         __traceback_hide__ = True
         if isinstance(value, StoredValue):

@@ -88,7 +88,10 @@ def _is_erased(field: Any) -> bool:
 
 
 def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
-    """Deserialise as DRF does, and raise a validation error for values of an erased person."""
+    """Deserialise ``data`` with DRF's ``original`` method, and reject new data about an erased person.
+
+    Raise ``ValidationError`` for each value that would have to be encrypted with that person's key.
+    """
     __traceback_hide__ = True
     values = original(serializer, data)
     model, instance = serializer.Meta.model, _instance_of(serializer)

@@ -99,7 +99,7 @@ def finalize(request: Any, response: Any) -> Any:
 
 
 def skip_finalizing(request: Any, finished: Any) -> None:
-    """Stop the REST framework view from calling ``finalize_response()`` on this response.
+    """Stop the request's REST framework view from finalizing the response ``finished``.
 
     Otherwise, an overridden ``finalize_response()`` would run twice, or would receive a replayed
     response, which has no ``data`` attribute.

@@ -1,7 +1,8 @@
 """Erase and export one person's messages and stored dead letters, and send the erasure event.
 
-Fields that are encrypted with the person's key need no change. An erasure clears the index tag of
-their messages, and replaces the fields that are encrypted with a topic's key.
+Fields that are encrypted with the person's key need no change, because that key is destroyed. An
+erasure clears the blind index tag of the person's messages, and overwrites their other personal
+fields with a marker that means "erased".
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class Messages:
             report.erased[_LABEL] = count
 
     def export(self, person: Person) -> dict[str, list[Any]]:
-        """Return the person's messages with their fields decrypted, as a list under the model's label."""
+        """Return the person's decrypted messages, as ``{"django_outbox.OutboxMessage": [...]}``."""
         __traceback_hide__ = True
         return {_LABEL: list(map(_exported, _messages_of(person)))}
 
@@ -340,7 +341,7 @@ class DeadLetters:
     """
 
     def erase(self, person: Person, report: Erasure) -> None:
-        """Erase the personal fields in the person's dead letters that their own key does not protect.
+        """In the person's dead letters, erase the personal fields that the person's key does not protect.
 
         Stored tracebacks are deleted too. ``report`` gets the numbers of dead letters that were
         erased and that could not be read or rewritten. With ``report.dry_run``, nothing is changed.
@@ -361,7 +362,7 @@ class DeadLetters:
             ) % {"count": f"{len(missed):,}"}
 
     def export(self, person: Person) -> dict[str, list[Any]]:
-        """Return the person's dead letters with their fields decrypted, as a list under the model's label."""
+        """Return the person's decrypted dead letters, as ``{"django_outbox.StoredDeadLetter": [...]}``."""
         __traceback_hide__ = True
         records = [
             {
@@ -443,9 +444,11 @@ def _as_outbox_message(event: StoredEvent) -> OutboxMessage:
 def _scrub_dead_letter(
     event: StoredEvent, message: OutboxMessage, missed: list[int], *, dry_run: bool
 ) -> bool:
-    """Erase the readable personal fields, and return whether there were any that can be erased.
+    """Erase a dead letter's personal fields that a per-person key does not protect.
 
-    If the dead letter cannot be rewritten, its id is appended to ``missed``.
+    ``event`` is the dead letter, and ``message`` is its content as an unsaved outbox message.
+    Return whether anything was erased or, with ``dry_run``, would be. If the dead letter cannot be
+    rewritten, append its row id to ``missed`` and return False.
     """
     __traceback_hide__ = True
     readable = _readable(message)

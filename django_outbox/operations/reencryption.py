@@ -263,6 +263,8 @@ def _batch(
 ) -> tuple[list[_Row], bool]:
     """Return up to ``limit`` messages that match ``which``, after the id ``after``, and whether
     more may follow.
+
+    The condition ``unfinished`` filters nothing. It determines each row's ``is_unfinished``.
     """
     if not after and not has_table(OutboxMessage, using):
         return [], False  # This database has only the task results.

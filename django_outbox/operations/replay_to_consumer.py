@@ -184,7 +184,11 @@ def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
 
 
 def _send(destination: Destination, messages: list[Message], sent_before: int) -> None:
-    """Send the messages in sub-batches, and raise ``ReplayStopped`` if one is not confirmed."""
+    """Send the messages in sub-batches, and raise ``ReplayStopped`` if one is not confirmed.
+
+    ``sent_before`` is the number of messages that the replay has already sent, for the total in
+    that error.
+    """
     unsent = {message.id: message for message in messages}
     for batch in _rounds(messages):
         receipts = destination.publish(batch)

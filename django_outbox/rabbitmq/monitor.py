@@ -15,9 +15,11 @@ from django_outbox.rabbitmq.topology import AskingConnection, Topology
 
 
 class RabbitMQMonitor:
-    """Reads the message and consumer counts of the queues in ``OUTBOX["TOPOLOGY"]`` and ``unlisted``.
+    """Reads the message and consumer counts of RabbitMQ queues.
 
-    Messages that a consumer has prefetched are not counted, because AMQP does not report them.
+    It covers the queues in ``OUTBOX["TOPOLOGY"]``, and any others that the argument ``unlisted``
+    names. Messages that a consumer has prefetched are not counted, because AMQP does not report
+    them.
     """
 
     transport = "rabbitmq"

@@ -128,14 +128,14 @@ class ClaimCursor:
     _streak: int = 0
 
     def due_since(self, now: float) -> datetime | None:
-        """Return the due time at which the next claim starts, or None to start at the first row."""
+        """Return the earliest due time that the next claim scans, or None to scan from the first row."""
         return self._due_since if now < self.ends else None
 
     def record_claim(self, rows: int, began: float, now: float) -> bool:
-        """Record a claim that ran from ``began`` to ``now`` and returned this many rows.
+        """Record a claim that ran from ``began`` to ``now`` and returned ``rows`` rows.
 
-        Return True if it was slow for that number of rows, which means that it had to skip many
-        others.
+        Return True if the claim was slow for that number of rows, which suggests that the database
+        scanned many rows that could not be claimed.
         """
         seconds = now - began - self._round_trip
         is_slow_and_empty = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
@@ -153,9 +153,11 @@ class ClaimCursor:
         self._round_trip = min(seconds, self._round_trip + 0.001)
 
     def advance(self, reached: datetime, began: float, now: float) -> None:
-        """Make the next claims start shortly before ``reached``, the due time that a slow claim got to.
+        """After a slow claim, make the next claims skip the rows that it has already scanned.
 
-        ``began`` and ``now`` are the monotonic times at which that claim started and ended.
+        Claims scan rows in order of due time. ``reached`` is the due time up to which the slow
+        claim scanned, and the next claims start shortly before it. ``began`` and ``now`` are the
+        monotonic times at which the slow claim started and ended.
         """
         self._due_since = reached - _LATE_COMMIT
         if began >= self.ends:  # This claim scanned from the first row.
@@ -243,8 +245,8 @@ class Postponements:
     def record(self, receipts: Mapping[int, Receipt]) -> None:
         """Record a batch's receipts, which are keyed by row id.
 
-        Set ``are_repeating`` if all its rows were postponed again, and no message has had another
-        outcome since they were last postponed.
+        If the whole batch was postponed, set ``are_repeating`` to whether each of its rows had
+        already been postponed, with no other outcome for any message in between.
         """
         if any(each.outcome is not Outcome.POSTPONED for each in receipts.values()):
             self._rows.clear()
@@ -337,11 +339,11 @@ def settlements(
 
 
 def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
-    """Correct the outcome of a message whose earlier attempt was interrupted and must not count.
+    """Adjust the settlement ``decided`` for a row that has an uncounted attempt or is suspect.
 
-    If the row is retried or marked as dead, the uncounted attempt is subtracted. A row is suspect
-    if a relay died or lost its lease while it held the row. If a suspect row is released before it
-    was published alone, it stays suspect.
+    If the row is retried or marked as dead, ``claimed.uncounted`` is subtracted from its attempts.
+    A row is suspect if a relay died or lost its lease while it held the row. If a suspect row was
+    about to be published alone but is released instead, it stays suspect.
     """
     if isinstance(decided, Retry | Dead):
         return replace(decided, refund=decided.refund + claimed.uncounted)
@@ -408,10 +410,10 @@ def _unroutable(
     timeout: timedelta,
     rng: random.Random,
 ) -> Retry | Dead:
-    """Return the settlement for an unroutable message.
+    """Return the settlement for a message that has been unroutable for the duration ``waited``.
 
-    The message is retried after about as long as it has already waited, but at most after ``cap``.
-    It is marked as dead once it has waited for ``timeout``.
+    The retry delay is ``waited``, limited to the range from ``base`` to ``cap`` and then randomly
+    reduced by up to half. The message is marked as dead once it has waited for ``timeout``.
     """
     left = timeout - waited
     if left <= timedelta(0):

@@ -32,8 +32,8 @@ class SourcePauses:
         instead of fetching or handling messages.
 
         A queue also counts as paused if one of its consumers is. The result is True if all queues
-        are paused, or if any is and the source cannot skip queues. It is always False for a source
-        with ``obeys_pauses``.
+        are paused, or if any is and the source cannot skip queues. It is always False if the source
+        applies pauses itself (``Source.obeys_pauses``).
         """
         if self._source.obeys_pauses:
             return False

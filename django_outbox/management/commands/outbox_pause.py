@@ -40,9 +40,10 @@ class Command(PauseCommand):
         )
 
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
-        """Pause the topic, consumer or queue, and warn about running processes that will ignore it.
+        """Pause a topic, consumer or queue, and warn about running processes that ignore the pause.
 
-        If ``target`` is empty, list the active pauses instead.
+        ``target`` says what to pause, such as ``{"topic": "invoice.issued"}``, and ``by`` is the
+        operator. If ``target`` is empty, list the active pauses instead.
         """
         until = options["until"] if options["for"] is None else options["for"]
         if not target:

@@ -192,9 +192,10 @@ def _probes(options: Mapping[str, Any], settings: OutboxSettings) -> BrokerProbe
 def _watchers(
     options: Mapping[str, Any], settings: OutboxSettings, probes: BrokerProbes
 ) -> Iterator[list[Watcher]]:
-    """Yield the functions that the relay calls with its health, as the options and the environment ask.
+    """Yield the functions to which the relay reports its health after each loop iteration.
 
-    They check the brokers, update the liveness and readiness files, and notify systemd.
+    Depending on the command's options and on environment variables, they check the brokers, update
+    the liveness and readiness files, and notify systemd.
     """
     watchers: list[Watcher] = [] if options["once"] else [probes]
     with ExitStack() as files:
@@ -209,24 +210,31 @@ def _watchers(
 
 
 class _Pulse:
-    """Notices a task worker whose loop has stood still for longer than ``CONSUMER_TIMEOUT``."""
+    """Detects that the thread that runs Django tasks has hung for longer than ``CONSUMER_TIMEOUT``."""
 
     def __init__(self, settings: OutboxSettings) -> None:
         self._timeout = settings.consumers.consumer_timeout.total_seconds()
         self._deadline = inf
 
     def beat(self) -> None:
-        """Record that the worker is between two tasks, idle or waiting for the end of an outage."""
+        """Record that the task worker is not hanging, and restart the timeout.
+
+        The worker calls this between tasks, while it is idle and while it waits for an outage to
+        end.
+        """
         self._deadline = monotonic() + self._timeout
 
     @property
     def has_stopped(self) -> bool:
-        """Return whether the last beat is older than the timeout."""
+        """Return whether ``CONSUMER_TIMEOUT`` has passed since the last call of ``beat()``."""
         return monotonic() > self._deadline
 
 
 def _report(watchers: Sequence[Watcher], pulse: _Pulse | None, condition: Condition) -> None:
-    """Pass the relay's condition to the health reporters, unless a task hangs in another thread."""
+    """Pass the relay's health, ``condition``, to each of the ``watchers``.
+
+    Report nothing if ``pulse`` shows that the task worker hangs, so that liveness checks fail.
+    """
     if pulse is None or not pulse.has_stopped:
         for watch in watchers:
             watch(condition)

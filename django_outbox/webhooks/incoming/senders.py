@@ -46,10 +46,11 @@ class Sender:
     secrets_from: Callable[[HttpRequest], Mapping[Any, Sequence[str]] | None] | None
 
     def secrets_for(self, request: HttpRequest) -> list[tuple[str, str]]:
-        """Return an (account, secret) pair for each secret that may have signed the request.
+        """Return an (account id, secret) pair for each secret that may have signed the request.
 
-        These are ``SECRETS``, whose account is empty, and those that the function ``SECRETS_FROM``
-        returns for this request.
+        The function ``SECRETS_FROM`` returns secrets by account, for projects that have several
+        accounts with one sender. The fixed secrets in ``SECRETS`` come first, with "" as their
+        account id.
         """
         __traceback_hide__ = True
         pairs = [("", secret) for secret in self.secrets]
@@ -159,7 +160,10 @@ def _verifier(value: Any) -> Verifier | None:
 
 
 def _accounts(value: Any) -> dict[Any, Any]:
-    """Validate the result of ``SECRETS_FROM``, and return the accounts that have secrets."""
+    """Validate the result of ``SECRETS_FROM``, which is None or ``{account id: secrets}``.
+
+    Return it as a dict, without the entries whose list of secrets is empty.
+    """
     __traceback_hide__ = True
     if value is None:
         return {}
