@@ -91,8 +91,9 @@ class Claimed:
     def charged(self) -> int:
         """Return the number of attempts that count towards ``MAX_ATTEMPTS``.
 
-        The ``attempts`` of an unroutable row include one that does not count. It only makes the row
-        keep blocking later messages of its aggregate.
+        This is ``attempts``, or one less if the message has been unroutable. Being unroutable does
+        not count as a failure, but one attempt stays recorded, because only a message that has been
+        attempted blocks later messages of its aggregate.
         """
         return self.attempts if self.unroutable_for is None else self.attempts - 1
 

@@ -434,9 +434,10 @@ def _data(event: Mapping[str, Any]) -> str:
 
 
 def payload_text(part: str, payload: object) -> str:
-    """Serialize a payload that a transport has already parsed back to JSON text.
+    """Return the JSON text of a payload that a transport has already parsed.
 
-    :raises MalformedMessage: If the payload is not valid JSON. The error names ``part``.
+    :raises MalformedMessage: If the payload cannot be written as JSON. ``part`` is the name that
+        the error uses for the payload.
     """
     try:
         text = json.dumps(payload, ensure_ascii=False, separators=(",", ":"), allow_nan=False)

@@ -27,7 +27,7 @@ class ContextFilter(logging.Filter):
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Add the three attributes to the record and return True."""
+        """Add ``correlation_id``, ``causation_id`` and ``consumer`` if missing, and return True."""
         context = current_context()
         for name in ("correlation_id", "causation_id", "consumer"):
             if not hasattr(record, name):

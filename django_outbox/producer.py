@@ -705,6 +705,9 @@ def _subject_key(
 ) -> SubjectSecret:
     """Return the encryption key of the person whom the event is about.
 
+    ``tree`` is the payload as parsed JSON, ``text`` is the payload as JSON text, and ``alias`` is
+    the outbox's database.
+
     If ``later`` is a list, add the event to it and return a random placeholder key instead. The
     caller encrypts the event again once it has fetched the real key.
     """

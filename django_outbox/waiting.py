@@ -246,10 +246,10 @@ def _remaining_wait(database: Database, stored: MessageKey, key: Key) -> timedel
 
 
 def _is_overdue(database: Database, stored: MessageKey, key: Key) -> bool:
-    """Return whether the latest message with this key has waited too long to be replaced or kept.
+    """Return whether the message last enqueued with ``key`` has waited longer than ``max_wait``.
 
-    This is the case if ``max_wait`` has passed, the message's due time has come, and the message
-    was not discarded.
+    ``stored`` is the key's database row. The message must also be due and not discarded. A new
+    message then neither replaces it nor is dropped because of it.
     """
     remaining = _remaining_wait(database, stored, key)
     if stored.message_id is None or remaining is None or remaining > timedelta(0):

@@ -121,9 +121,11 @@ def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
 def _by_aggregate_or_correlation(
     admin: OutboxMessageAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
 ) -> Selection | None:
-    """Search the aggregate and correlation id columns, which are stored in plaintext.
+    """Return a ``Selection`` of the messages that have ``text`` as their aggregate (type and id),
+    aggregate id or correlation id, tried in that order.
 
-    The search term is put into a URL only if it matches a stored value.
+    Return None if no message in ``among`` matches. The selection becomes part of a URL, so this
+    keeps a search term out of URLs unless it is already stored in plaintext.
     """
     if len(text) > 360 or "\x00" in text:
         return None

@@ -200,11 +200,12 @@ def dead_letter(task: Any, reason: str, cause: str = "") -> bool:
 
 
 def _must_requeue(request: Any, error: BaseException) -> bool:
-    """Return whether to requeue a message whose copy for the dead-letter queue raised this error.
+    """Return whether to requeue a message after ``dead_letter()`` failed with this error.
 
-    Otherwise the message is rejected, and RabbitMQ dead-letters it without a reason. A quorum queue
-    keeps it until that has succeeded, but a classic queue drops it if the dead-letter queue does not
-    take it. So a classic queue's message is rejected only if no later copy could succeed either.
+    The alternative is to reject the message, so that RabbitMQ dead-letters it without a reason.
+    That is safe on a quorum queue, but a classic queue loses the message if the dead-letter queue
+    is unavailable. The result is therefore True only for a configured classic queue and an error
+    that may be temporary.
     """
     work_queue = _work_queue(request)
     if work_queue is None or work_queue.kind == "quorum":
@@ -591,8 +592,9 @@ class ConsumerMixin:
     def _process_recorded(self, message: Message) -> Result:
         """Process a redelivered message, and record the attempt so that a crash can be detected.
 
-        If an earlier attempt started but did not finish, return the result for that attempt without
-        running the handler.
+        If an earlier attempt started but did not finish, the handler is not run. The result is then
+        a duplicate if the message was processed after all, a postponement if another worker may
+        still be processing it, and otherwise a failure that reports the crash.
         """
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.
@@ -675,7 +677,12 @@ class ConsumerMixin:
         raise Retry(f"Postponed for {countdown:.1f} s", sig=signature)
 
     def _give_up(self, reason: str, cause: str, error: Exception | None) -> Exception:
-        """Log and dead-letter the message, and return the exception that the task should raise."""
+        """Log and dead-letter the message, and return the exception that the task should raise.
+
+        ``reason`` describes the failure in words, and ``cause`` is its ``Cause`` code. ``error`` is
+        the exception that ended the attempt, if any. If no broker delivered the task, nothing is
+        dead-lettered.
+        """
         logger.error(
             "%s: message %r will not be retried: %s",
             self.declared.name,

@@ -304,7 +304,10 @@ class Database(ABC):
             self._execute_on(self.delete_listed, self.table, row_ids)
 
     def capture_again(self, row_ids: Sequence[int]) -> None:
-        """Make Debezium publish these messages again, even if a relay sent them first."""
+        """Make Debezium publish the messages with these row ids again, for a replay.
+
+        This also works for messages that were originally published by a relay.
+        """
         self._execute_on(_CAPTURE_AGAIN, self.table, row_ids)
         if self.copies_captured:
             self._copy(row_ids)
@@ -317,7 +320,11 @@ class Database(ABC):
         self._execute_on(self.delete_listed, captured, row_ids)
 
     def _execute_on(self, sql: str, table: str, row_ids: Sequence[int], **words: str) -> None:
-        """Run the statement for the given row ids, up to 1,000 at a time."""
+        """Run the SQL template ``sql`` on the rows of ``table`` with these ids, 1,000 at a time.
+
+        The template can use ``{table}``, ``{ids}``, ``{now}`` and ``{listed}``, which is a FROM
+        clause that selects those rows. ``words`` fills any other placeholders.
+        """
         with self.connection.cursor() as cursor:
             for chunk in chunks(row_ids):
                 named = {"table": table, "ids": ", ".join(map(str, chunk))}
@@ -598,8 +605,8 @@ class Database(ABC):
     def _obeying_pauses(self, limits: Limits) -> str:
         """Return the SQL conditions that make a claim respect pauses, each followed by AND.
 
-        With ``limits.known_pauses``, nothing is claimed if any other pause of topics exists. With
-        ``limits.only``, only the listed rows are claimed.
+        If ``limits.known_pauses`` is not None, nothing is claimed while a topic pause exists whose
+        id is not in it. If ``limits.only`` has row ids, only those rows are claimed.
         """
         sql = ""
         if limits.known_pauses is not None:
@@ -617,9 +624,10 @@ class Database(ABC):
     def grouped(
         self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, most: int
     ) -> list[Group]:
-        """Group the rows by the columns in ``by``, and return the ``most`` largest groups.
+        """Group the rows by the columns in ``by``, and return the largest groups, up to ``most``.
 
-        Each group includes its minimum value of the column ``oldest``.
+        ``oldest`` names a timestamp column. Each ``Group`` has the values of ``by``, its number of
+        rows, and its earliest value in that column.
         """
         return bounded.grouped(self.connection, rows, by, oldest, most)
 
@@ -632,11 +640,13 @@ class Database(ABC):
         newest_first: bool,
         most: int | None,
     ) -> list[tuple[Any, ...]]:
-        """Search the messages in the sliced querysets ``parts`` for those that match the filter
-        ``wanted``.
+        """Return the messages that are in one of ``parts`` and match the filter of ``wanted``.
 
-        Return up to ``most`` tuples, ordered by id. Each has the id, the status, the topic, the
-        first ``head`` characters of the last error, and whether the message is in flight.
+        ``parts`` are sliced querysets, which limit how many rows the database reads.
+
+        The result has up to ``most`` tuples (all if ``most`` is None), ordered by id. Each has the
+        id, the status, the topic, the first ``head`` characters of the last error, and whether the
+        message is in flight.
         """
         return bounded.search(
             self.connection, parts, wanted, head, newest_first=newest_first, most=most

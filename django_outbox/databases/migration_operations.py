@@ -120,8 +120,8 @@ EXECUTE FUNCTION {function}()
 class WakeSleepingRelays(OnPostgreSQL):
     """Create a trigger that notifies a sleeping relay about new rows (see listening.py).
 
-    The trigger's condition tries to take an in-memory lock once per INSERT statement. The trigger's
-    function runs only while a relay is sleeping.
+    A relay holds an advisory lock while it sleeps. For each INSERT statement, the trigger tries to
+    take that lock without waiting, and sends a notification only if it cannot.
     """
 
     def forwards(self, table: str) -> list[str]:

@@ -366,11 +366,10 @@ class PostgreSQL(Database):
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         """Return the database's current time, followed by the result of each query.
 
-        The queries run with special planner settings.
-
-        Most published messages have an attempt, so the planner misjudges how many pending ones do. It would
-        then read and sort a whole backlog instead of stopping at the limit. The settings make it read each
-        index in order, keep subqueries hashed, and skip JIT compilation.
+        The queries run with settings that make the planner read each index in order, keep
+        subqueries hashed, and skip JIT compilation. Most rows are published and have ``attempts >
+        0``, so the planner misjudges how many pending rows meet that condition. Without the
+        settings, it would read and sort all pending rows instead of stopping at a query's LIMIT.
         """
         sql, params = scalars_sql(self.connection, queries)
         # In autocommit mode, statements that are sent together form a transaction, which ends the settings.

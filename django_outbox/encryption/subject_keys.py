@@ -68,7 +68,11 @@ def in_chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
-    """Return an unsaved ``SubjectKey``, with no key in it yet, for a person of the active tenant."""
+    """Return an unsaved ``SubjectKey``, with no key in it yet, for a person of the active tenant.
+
+    ``generation`` is 0 for the person's first key, and one higher for each new key after an
+    erasure.
+    """
     tenant = active_tenant()
     return SubjectKey(
         id=os.urandom(crypto.KEY_ID_LENGTH // 2).hex(),
@@ -110,10 +114,11 @@ conf.on_change.append(forget_last_key)
 
 
 def unwrap(wrapped: str) -> SubjectSecret:
-    """Decrypt a person's key from its stored form, or raise ``SubjectErased`` if that is empty.
+    """Decrypt a person's key from ``wrapped``, the text that a ``SubjectKey`` row stores.
 
-    The key's id is taken from the stored text too. If the text was copied from another row, the key
-    has that row's id and decrypts none of this person's values.
+    Raise ``SubjectErased`` if the text is empty. The key's id is read from the text, not from the
+    row. So if the text was copied from another person's row, the result is that other person's key,
+    which cannot decrypt the values of the row's owner.
     """
     __traceback_hide__ = True
     if not wrapped:

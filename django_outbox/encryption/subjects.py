@@ -140,8 +140,9 @@ class Erased(str, Promise):
     Test for it with ``isinstance(value, Erased)``. Whatever the type of the field, it is falsy and
     behaves like an empty string, so that templates and JSON responses keep working.
 
-    An encrypted field saves the marker as an erased value. Saving it in an unencrypted field raises
-    ``SubjectErased``, and so does saving a marker that came from the payload of a message.
+    If it came from a model field, you can save it in an encrypted field, which then reads as
+    ``Erased`` too. Saving it in an unencrypted field raises ``SubjectErased``. If it came from the
+    payload of a message, saving it in an encrypted field raises that error as well.
     """
 
     #: Whether this marker came from a message's payload rather than from a model field.
@@ -160,7 +161,10 @@ class Erased(str, Promise):
         return ()
 
     def _proxy____cast(self) -> NoReturn:
-        """Raise ``SubjectErased`` when Django prepares the marker for an unencrypted column."""
+        """Raise ``SubjectErased``, so that this value is not saved in an unencrypted column.
+
+        Django calls this method on lazy objects when it prepares them for a query.
+        """
         raise SubjectErased(
             "the value belongs to an erased person, so it cannot be stored or searched for. Test"
             " for it with isinstance(value, Erased)."

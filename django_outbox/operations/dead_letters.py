@@ -103,9 +103,10 @@ class SearchableStore(Protocol):
         """Return the number of dead letters in each queue, or None if it is unknown."""
 
     def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
-        """Return the first dead letters in the queue that match the selection, together with counts.
+        """Return the first dead letters in the queue that match the selection.
 
-        Their bodies are empty unless ``with_bodies`` is set.
+        The result also says how many dead letters were inspected and how many of those match. The
+        bodies are empty unless ``with_bodies`` is set.
         """
 
     def change(
@@ -118,10 +119,12 @@ class SearchableStore(Protocol):
         progress: Callable[[int], object] = ...,
         seconds: float | None = None,
     ) -> Visit:
-        """Requeue or discard the dead letters in the queue that match the selection, and return the counts.
+        """Requeue or discard the matching dead letters, as ``decision`` says, and return the
+        counts.
 
-        The reason is logged, so it must not contain personal data. If the store can stop after ``seconds``,
-        it does, and the result's ``seen`` is then less than its ``total``.
+        ``reason`` is logged, so it must not contain personal data. ``progress`` is called with the
+        number of dead letters inspected so far. ``seconds`` is a time limit, which some stores
+        ignore. If it ends the work early, the result's ``seen`` is less than its ``total``.
         """
 
 

@@ -105,7 +105,8 @@ def state_of(message: OutboxMessage) -> MessageState:
 def is_postponed(message: OutboxMessage) -> bool:
     """Return whether a relay has tried a message and postponed it without counting the attempt.
 
-    Counts and filters treat such a message as scheduled, because the same index range holds both.
+    The state of such a message is ``SCHEDULED``, like that of a message enqueued with a delay,
+    because the index that counts and filters use cannot tell the two apart.
     """
     return state_of(message) is MessageState.SCHEDULED and bool(message.leased_by)
 

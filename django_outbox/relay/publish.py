@@ -273,11 +273,12 @@ class InFlightBatches:
 
     @contextmanager
     def _prolonging_leases(self, batch: Batch) -> Iterator[None]:
-        """Extend the leases in flight from a background thread once half of this batch's lease has
-        passed.
+        """Keep leases from expiring while the ``with`` block publishes ``batch`` in this thread.
 
-        The extensions stop after the consumer timeout, so that a message whose consumer hangs
-        eventually runs out of attempts.
+        Once half of ``batch``'s lease has passed, a background thread regularly extends the leases
+        of all batches in flight, and releases the rows that are still waiting to be sent. It stops
+        if a call to the publisher takes longer than ``CONSUMER_TIMEOUT`` per message, so that a
+        message whose consumer hangs eventually runs out of attempts.
         """
         is_over = threading.Event()
         self._call_ends = inf

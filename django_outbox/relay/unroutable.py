@@ -94,8 +94,9 @@ class UnroutableMessages:
     def _make_topic_due(self, topic: str) -> None:
         """Make the unroutable messages of one topic due now, within a time limit.
 
-        The rows keep their attempts, and therefore their position in their aggregates. Rows that
-        are left when the time is up are handled after one of the updated rows has been published.
+        Their ``attempts`` column is not reset, so they still block the later messages that must
+        wait for them. If the time runs out, the remaining messages are made due by a later call,
+        after one of the updated messages has been published.
         """
         # A row that has also failed for another reason keeps its backoff.
         waiting = self._rows.retrying().filter(
@@ -121,9 +122,10 @@ class UnroutableMessages:
 
     @property
     def _rows(self) -> OutboxMessageQuerySet:
-        """Return the unroutable rows in the order of the index of attempted messages.
+        """Return the outbox rows that were found to be unroutable, sorted by aggregate and id.
 
-        Using that index is fast even if they are only a few rows in a large table.
+        This order matches the index of messages that have been attempted. With that index, the
+        query is fast even if a large table has only a few unroutable rows.
         """
         return (
             OutboxMessage.objects.using(self._database.alias)

@@ -227,9 +227,12 @@ class Handlers:
     def run_alone(self, received: Received) -> list[tuple[Received, Disposition]]:
         """Run the consumers on one message, and return a list with its (message, disposition) pair.
 
-        If the previous attempt crashed its worker, that crash may be counted as a failed attempt
-        instead of calling the handlers again. The list is empty if the message can no longer be
-        acknowledged, or if the worker is stopped while it waits for a database.
+        If the previous attempt started but did not finish, for example because its worker crashed,
+        the handlers are not called and the disposition reflects that attempt. They are not called
+        either if a crash has used up the last attempt.
+
+        The list is empty if the message can no longer be acknowledged, or if the worker is stopped
+        while it waits for a database.
         """
         item = received.item
         if item.crashed and item.failures >= received.max_attempts:

@@ -97,9 +97,10 @@ class Command(OutboxCommand):
 
 @contextmanager
 def _recorded() -> Iterator[list[Finding[object]]]:
-    """Yield a list for the findings, and write one audit log entry if they show a possible change.
+    """Yield a list in which the caller collects a ``Finding`` for each item that it declares.
 
-    The entry is written afterwards, so that a database that is down cannot delay the declarations.
+    When the block ends, write one audit log entry if anything was created or a binding was
+    declared. Writing it last keeps a database outage from delaying the work on the broker.
     """
     findings: list[Finding[object]] = []
     is_complete = False
