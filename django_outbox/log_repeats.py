@@ -91,7 +91,11 @@ class _Series:
         self.repeats += 1
 
     def restart(self, now: float) -> None:
-        """Reset the count and the summary interval after an outage, to report the next outage soon."""
+        """Reset the count of suppressed records, and make the time between summaries short again.
+
+        This is called when an outage ends, so that the next outage is reported without a long
+        delay.
+        """
         self.uncounted, self._counted_at, self._interval = 0, now, _FIRST_INTERVAL
 
     def is_due(self, now: float) -> bool:
@@ -113,7 +117,10 @@ class _Series:
         return self._summary(words, self._level)
 
     def end(self, now: float) -> logging.LogRecord:
-        """Return a copy of the latest record that says that the problem has stopped."""
+        """Return the final summary record, which says that the problem has stopped.
+
+        It repeats the first line of the latest record, and adds the total count and the duration.
+        """
         lasted, quiet = self._last_at - self._began_at, now - self._last_at
         words = (
             f"over: {self._total:,} of these in {_in_words(lasted)}, none for {_in_words(quiet)}"

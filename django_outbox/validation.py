@@ -457,11 +457,11 @@ def check_marks(event_type: EventType, kind: type[Any], tree: Any) -> None:
 def check_payload(
     event_type: EventType, tree: Any, aggregate_id: str, sequence: int | None
 ) -> None:
-    """Validate a payload, decoded from its JSON text, against its event type.
+    """Validate a payload against its event type. ``tree`` is the payload, decoded from JSON.
 
-    Raises ``InvalidPayload`` if the payload does not match the schema. Raises ``InvalidIdentifier``
-    or ``InvalidSequence`` if it contradicts the aggregate or the sequence that was passed to
-    ``enqueue``.
+    Raise ``InvalidPayload`` if it does not match the schema. If the event type names a payload
+    field as the aggregate id or the sequence, that field must equal ``aggregate_id`` or
+    ``sequence``. Otherwise raise ``InvalidIdentifier`` or ``InvalidSequence``, respectively.
     """
     __traceback_hide__ = True
     topic, fields = event_type.topic, event_type.sensitive_fields
@@ -491,11 +491,12 @@ def _differs(argument: str, pointer: str, *, is_given: bool) -> str:
 
 
 def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = False) -> None:
-    """Raise ``InvalidPayload`` if a field was encrypted by another service for a different event.
+    """Refuse a payload with a field that another service has encrypted for a different event.
 
-    ``tree`` is the payload, decoded from its JSON text, and ``is_copy`` says that it was built from
-    an instance of an event class. If ``is_copy`` is false and the project has no keyring, nothing
-    is checked, because the project may be forwarding fields that its consumers can decrypt.
+    Raise ``InvalidPayload`` for such a field. ``topic`` and ``message_id`` identify the new event,
+    and ``tree`` is its payload, decoded from its JSON text. ``is_copy`` says that the caller passed
+    an instance of an event class as the payload. If it did not and the project has no keyring,
+    nothing is checked, because the project may be forwarding fields that its consumers can decrypt.
 
     Only encrypted fields that are plain dicts are found here. ``json_text()`` refuses
     ``SealedMember`` objects.

@@ -267,15 +267,16 @@ class AttemptRecord:
     """
 
     def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
-        """Return the number and the result of an earlier attempt that started but did not finish.
+        """Look for an earlier attempt that started but did not finish.
 
-        The result is ``DUPLICATE`` if all consumers have processed the message, a postponement if
-        another worker may still be processing it, and otherwise ``PROCESS_ENDED``. Return None if
-        there is no such attempt, in which case the message can be handled.
+        Return None if there is none, in which case the message can be handled. Otherwise return
+        that attempt's number, and a result to use instead of calling the handlers: ``DUPLICATE`` if
+        all consumers have processed the message, a postponement if another worker may still be
+        processing it, or else the failure ``PROCESS_ENDED``, which means that the worker died.
 
         ``max_attempts`` is the number of the last allowed attempt. If that attempt is unfinished, a
-        consumer with ``mode="seen"`` is assumed to be running until ``CONSUMER_TIMEOUT`` has
-        passed.
+        consumer with ``mode="seen"``, which holds no lock, is assumed to be running until
+        ``CONSUMER_TIMEOUT`` has passed.
         """
         with self._in_tenant() as is_active:
             return self._unfinished(max_attempts) if is_active else None
@@ -514,7 +515,10 @@ class _Batch:
         self._lock_timeout = INBOX_LOCK_TIMEOUT
 
     def fail(self, position: int, message: Message, error: BaseException) -> None:
-        """Store the failure as the message's result, and call the failure callback."""
+        """Store the failure as the result at ``position`` in the batch, and call ``on_failure``.
+
+        If the batch is processed in order, also decide whether this failure ends it.
+        """
         self.results[position] = failed = failure_of(error, self.alias)
         self._on_failure(message, error, failed)
         if self._in_order:
@@ -628,9 +632,10 @@ class _Batch:
         return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
 
     def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
-        """Return the messages that are not stale, or all of them if the consumer has no ``drop_stale``.
+        """Return the messages to handle, leaving out stale ones if the consumer has ``drop_stale``.
 
-        With ``drop_stale``, the highest sequence of each aggregate is stored for later comparisons.
+        A message is stale if its sequence is not higher than the highest that the consumer has seen
+        for its aggregate. With ``drop_stale``, the new highest sequences are also stored.
         """
         if not self.declared.drop_stale or not new:
             return new

@@ -280,10 +280,11 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
 
 
 def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
-    """Return a SQL expression that looks up in an index whether a message's aggregate blocks it.
+    """Return a SQL expression that tests, with an index lookup, whether a message is free to claim.
 
-    The expression is TRUE if the message is not blocked, FALSE if it is, and NULL if the limited
-    lookup cannot decide.
+    The expression is TRUE if no other message of its aggregate blocks it, and FALSE if one does. It
+    is NULL if that is undecided, because the lookup is made only for the first candidates of a
+    claim and reads at most ``ROWS_PER_SEARCH`` attempted rows for each.
     """
     loose, params = selected(limits.unordered, dialect)
     dead, dead_params = selected(limits.blocking, dialect)

@@ -24,9 +24,11 @@ class DeliveryGate:
     def admit(self, lane: Lane, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
         """Return the claimed deliveries that may be handled, leaving out those of paused topics.
 
-        The paused deliveries, and later ones of the same aggregates, are released. If there were
-        any, a chunk of the paused deliveries in ``lane``, the group from which they were claimed,
-        gets a due time in the far future, so that later claims skip them during the pause.
+        The deliveries of paused topics, and later ones of the same aggregates, are released.
+
+        ``lane`` is the destination, task queue and priority from which they were claimed. If any
+        delivery was released, a limited number of that lane's paused deliveries get a due time in
+        the far future, so that later claims skip them during the pause.
         """
         self.has_parked = False
         topics = self._watch.paused.topics

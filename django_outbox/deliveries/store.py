@@ -73,8 +73,10 @@ class Lane(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """The work that is waiting for a worker: groups of pending deliveries, and deliveries to
-    unblock.
+    """The result of ``DeliveryStore.survey()``, which tells a worker where there is work.
+
+    It lists the groups of pending deliveries that can be claimed from, and the destinations whose
+    blocked deliveries may be able to proceed.
     """
 
     lanes: list[Lane]
@@ -419,8 +421,8 @@ class DeliveryStore(ABC):
         A delivery is skipped if its lease was lost or another transaction has locked it, for
         example to cancel it or to check a ``Unique`` key.
 
-        A single delivery has its attempt counted now, unless ``is_counted`` is false. Otherwise,
-        the attempt is counted only when it has a result.
+        If there is only one delivery and ``is_counted`` is true, its attempt is counted now. In all
+        other cases, an attempt is counted only when its result is stored.
         """
         attempt = attempt_of(deliveries) if is_counted else None
         return self._change_unlocked(START, deliveries, attempt)

@@ -259,11 +259,11 @@ def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
 
 
 def keep_erasures(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> None:
-    """Keep a person erased when ``loaddata`` overwrites their key row (``pre_save`` receiver).
+    """Keep erasures in effect when ``loaddata`` saves a person's key row (``pre_save`` receiver).
 
-    An older fixture must not restore an erased key. If a newer fixture has the key as erased, the
-    whole erasure is run now, because ``outbox_erase --again`` would afterwards see nothing left to
-    do.
+    If the database has the key as erased, it stays erased, whatever the fixture contains. If only
+    the fixture has it as erased, the person is fully erased in this database too. Saving only the
+    row would make ``outbox_erase --again`` treat the erasure as done, and leave data behind.
     """
     if not raw:
         return

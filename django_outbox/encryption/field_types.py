@@ -152,7 +152,10 @@ class EncryptedBooleanField(EncryptedField, models.BooleanField):
     can_be_indexed = False
 
     def to_plaintext(self, value: Any) -> str:
-        """Return ``1`` or ``0``. Both have the same length, because ciphertext reveals length."""
+        """Return ``"1"`` for true and ``"0"`` for false.
+
+        The two texts are equally long, so the length of the ciphertext does not reveal the value.
+        """
         try:
             truth = models.BooleanField.to_python(self, value)
         except ValidationError:

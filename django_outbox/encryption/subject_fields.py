@@ -189,10 +189,11 @@ _unverified: ContextVar[dict[str, tuple[Any, str]] | None] = ContextVar(
 
 @contextmanager
 def keys_may_follow(using: str) -> Iterator[None]:
-    """Postpone until the end of the block the check that saved ciphertext can be decrypted.
+    """Allow saving ciphertext inside the block before its per-person key is in the database.
 
-    This applies only to values whose per-person key is not in the database yet, because a fixture
-    may list a row before the key that decrypts it.
+    A fixture may list a row before the key that decrypts it. Saving normally checks at once that
+    ciphertext can be decrypted. If the key is missing, that check is made at the end of the block
+    instead, against the database ``using``.
     """
     __traceback_hide__ = True
     unverified: dict[str, tuple[Any, str]] = {}
@@ -320,7 +321,10 @@ def _extend_admin(module: Any) -> None:
 
 
 def _lookup_field(original: Any, *args: Any, **kwargs: Any) -> Any:
-    """Make the admin show "(erased)" for an erased value. A boolean column would fail on it."""
+    """Call the admin's ``lookup_field()`` (``original``), and replace ``Erased`` with "(erased)".
+
+    Without this, the admin would fail to display an erased value of a boolean field.
+    """
     __traceback_hide__ = True
     field, attribute, value = original(*args, **kwargs)
     return (None, None, _("(erased)")) if isinstance(value, Erased) else (field, attribute, value)

@@ -85,8 +85,9 @@ class KafkaBroker(Broker):
         return self._options.topics_with(patterns)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
-        """Return the consumer groups, and the event topics for which ``TOPICS`` has no Kafka topic.
+        """Return the configured consumer groups, and the event topics that are unroutable.
 
+        An event topic is unroutable if the ``TOPICS`` option does not map it to a Kafka topic.
         ``published`` maps each event topic to the alias of its publisher, and only this publisher's
         topics are checked. ``ask_broker`` is ignored, because Kafka has no bindings to ask for.
         """

@@ -30,10 +30,11 @@ def install() -> None:
 
 
 class _Inserted:
-    """A stand-in for an encrypted field during an insert on MongoDB, which prepares only literals.
+    """Wraps an encrypted field during an insert on MongoDB, to refuse query expressions.
 
-    django-mongodb-backend cannot insert a query expression, and its error would show the plaintext
-    values in that expression.
+    Literal values are encrypted as usual, and any other expression raises ``FieldError``.
+    django-mongodb-backend cannot insert an expression either, but its own error would show the
+    plaintext values in that expression.
     """
 
     def __init__(self, field: EncryptedField) -> None:

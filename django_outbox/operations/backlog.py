@@ -44,9 +44,10 @@ _CAUSES: Final = 100
 
 
 def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
-    """Return a ``FlowRow`` with the delivery counts of each consumer and publisher stored in the database.
+    """Return the delivery counts of each consumer and publisher, as one ``FlowRow`` for each.
 
-    Those that currently have no deliveries are included.
+    This covers those that have a ``Destination`` row in the database ``alias``, even if they
+    currently have no deliveries.
     """
     if database_for(alias).vendor == "mongodb":
         return []

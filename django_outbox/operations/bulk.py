@@ -157,7 +157,10 @@ def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
 
 
 def install() -> None:
-    """Make pruning cancel abandoned bulk actions, which removes their filters."""
+    """Make pruning cancel the bulk actions that nobody has continued for a day.
+
+    Cancelling deletes an action's stored search filters, which may identify a person.
+    """
     register_cleanup(_cancel_abandoned)
 
 

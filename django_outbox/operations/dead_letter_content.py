@@ -24,6 +24,8 @@ def content_of(raw: RawLetter, fingerprint: str) -> dict[str, Any]:
     """Convert a dead letter from the broker's format to the value for ``StoredDeadLetter.content``.
 
     The value is encrypted if the project has a keyring. In that case, call ``verify_key()`` first.
+    ``fingerprint`` is the row's ``StoredDeadLetter.fingerprint``. The encrypted value is tied to
+    it, and cannot be decrypted in a row with a different one.
     """
     __traceback_hide__ = True
     parts = [[name, None if value is None else b64encode(value).decode()] for name, value in raw]

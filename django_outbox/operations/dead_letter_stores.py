@@ -21,9 +21,11 @@ class AllDeadLetters:
 
     Create one for each command or request.
 
-    :param needs_database: Read the database even if the settings create no deliveries. Without this, a project
-        that uses only brokers can reach its dead letters while its database is down.
-    :param is_bounded: Read only the start of a broker's queue, as a web request must.
+    :param needs_database: If true, always look for dead letters in the database. By default it is
+        read only if the settings store dead letters there, so that a project that uses only brokers
+        can reach its dead letters while its database is down.
+    :param is_bounded: If true, read only the first messages of each broker queue, so that a web
+        request stays short.
     :raises ImproperlyConfiguredOutbox: If the broker settings are invalid.
     """
 

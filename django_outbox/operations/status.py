@@ -48,7 +48,10 @@ def collect_status(*, database: str | None = None) -> Stats:
 
 
 def _with_queues(pause: PauseSeen) -> PauseSeen:
-    """Return the pause with the broker queues that it stops, if it is the pause of a consumer."""
+    """Return a copy of a consumer's pause, with ``queues`` set to the consumer's broker queues.
+
+    The pause of a topic or a queue is returned unchanged.
+    """
     if pause.kind != PauseKind.CONSUMER:
         return pause
     try:

@@ -83,7 +83,7 @@ class Republisher:
         self._republish(delivery, copy_of(delivery, exchange, key, headers))
 
     def close(self) -> None:
-        """Close the connection that publishes the copies."""
+        """Close the connection on which messages are republished for a retry or as dead letters."""
         self._publisher.close()
 
     def _republish(self, delivery: Delivery, copy: Outgoing) -> None:

@@ -265,7 +265,7 @@ class ReadinessFile(_MarkerFile):
         self.remove()
 
     def __call__(self, condition: Condition) -> None:
-        """Create or delete the file to match the relay's condition."""
+        """Create the file if the relay can publish and all brokers answer, or else delete it."""
         self._probes(condition)
         if condition.can_publish and self._probes.all_answer:
             self.touch()

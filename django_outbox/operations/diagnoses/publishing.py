@@ -74,7 +74,10 @@ def relay_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def relay_too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the running relays whose release is too old to create deliveries, if the settings need any."""
+    """Report the running relays whose version of this library cannot create deliveries.
+
+    Nothing is reported if the project's settings do not use deliveries.
+    """
     older = [each.name for each in stats.relays_alive if "deliveries" not in each.features]
     if not (older and uses_deliveries(outbox_settings())):
         return
@@ -152,7 +155,10 @@ def broker_unreachable(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def missing_key(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report, at most once, that outbox messages have failed because an encryption key is unavailable."""
+    """Report that outbox messages have failed because an encryption key is unavailable.
+
+    Only one diagnosis is yielded, even if there are several different errors of this kind.
+    """
     for group in stats.failures:
         if group.cause in KEY_CAUSES:
             button = Button(
