@@ -70,8 +70,9 @@ class MessageAction:
     def takes_now(self, selection: Selection | None = None) -> Q:
         """Return a filter for the messages that the action can change and that are not in flight.
 
-        ``selection`` is the list's filters, if the action applies to all of their matches. It can
-        narrow the result: for example, a replay skips Celery tasks unless it names them.
+        Pass the admin list's filters as ``selection`` if the action applies to all of their
+        matches. A replay then skips Celery tasks, incoming webhooks and e-mail, unless the filters
+        ask for them explicitly, for example by topic.
         """
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
         return (
@@ -197,11 +198,11 @@ class Chosen:
         yield "total", str(self.total)
 
     def last_id(self, among: OutboxMessageQuerySet) -> int:
-        """Return the highest row id that the action may change when it applies to a filter's
-        matches.
+        """Return the highest row id that an action on all matches of a filter may change.
 
-        That is ``up_to`` or, if it is None, the highest id in ``among``. The result is lowered if
-        necessary, so that it is below the filter's ``before``.
+        The limit excludes messages that were enqueued after the confirmation page was shown. It is
+        ``self.up_to`` or, if that is not set yet, the highest id in ``among``. If the filter only
+        matches ids below ``selection.before``, the result is below that id too.
         """
         last: int | None = self.up_to
         if last is None:
@@ -328,8 +329,8 @@ class BulkOnMessages(BulkAction):
 def command_for(action: MessageAction, selection: Selection) -> str:
     """Return the ``manage.py`` command line that applies the action to the selection's messages.
 
-    Return an empty string unless the selection is of dead or of published messages and the command
-    has an option for each of its filters.
+    Return an empty string if the selection's state filter is neither "dead" nor "published", or if
+    the command has no option for one of its other filters.
     """
     if selection.state not in (MessageState.DEAD, MessageState.PUBLISHED):
         return ""

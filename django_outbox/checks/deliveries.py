@@ -44,7 +44,7 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
 def check_relays(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """Warn if the settings need deliveries, but a running relay's release cannot create them."""
+    """Warn if the settings need deliveries, but a running relay is too old to create them."""
     if outbox_alias() in (databases or ()):
         # The checks also run before migrate. Other checks report a database that cannot be read.
         with suppress(DatabaseError):

@@ -121,7 +121,10 @@ class Failed:
 
     @property
     def full_reason(self) -> str:
-        """Return the reason with the details, for logs and ``last_error``. Never send it to a broker."""
+        """Return the reason, followed by the exception's message if ``SHOW_ERROR_DETAILS`` is on.
+
+        This text is for logs and ``last_error``. Never send it to a broker.
+        """
         return f"{self.reason}: {self.details}" if self.details else self.reason
 
 
@@ -275,7 +278,7 @@ class Prefetch:
         return max(1, min(self._wanted, fits))
 
     def record_duration(self, seconds: float, messages: int) -> None:
-        """Update the average with the time that it took to process this number of messages."""
+        """Update the average handling time per message: ``messages`` took ``seconds`` in total."""
         for _ in range(messages):
             self._measured = min(self._measured + 1, _WINDOW)
             self.seconds += (seconds / messages - self.seconds) / self._measured

@@ -170,7 +170,8 @@ class PostgreSQLListener(WorkListener):
     def _lock(self, connection: BaseDatabaseWrapper) -> bool:
         """Try to take the lock that tells producers to notify, and return whether that succeeded.
 
-        The wait for producers' open transactions is short, because they may take a long time.
+        Producers hold this lock in shared mode until their transactions end. That may take a long
+        time, so this method waits only briefly and then returns False.
         """
         with connection.cursor() as cursor:
             [(mine,)] = run_together(cursor, [each.format(key=self._key) for each in _ANNOUNCE], ())

@@ -146,10 +146,11 @@ def _update(deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) 
 
 
 def unblock(chunk: QuerySet[Delivery]) -> None:
-    """Make the next blocked delivery pending for each aggregate in ``chunk``, unless it must wait.
+    """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
 
     Call this after a change to the deliveries in ``chunk``, such as discarding them, has been
-    committed. Other aggregates of the same destinations may be unblocked too.
+    committed. It covers their aggregates, and may unblock other aggregates of the same destinations
+    too.
     """
     store = store_for(chunk.db)
     for destination_id in sorted(

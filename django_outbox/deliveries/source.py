@@ -325,10 +325,10 @@ class DatabaseSource(Source):
         return is_held
 
     def _take_following(self) -> _Held | None:
-        """Return the next claimed delivery if the current transaction can mark it as started, or
-        None.
+        """Reserve and return the claimed delivery that comes after the one being handled.
 
-        Doing so saves one commit for that delivery.
+        The caller marks it as started in the current handler's transaction, which saves one commit.
+        Return None if there is no such delivery, or if it has to be started in its own transaction.
         """
         claim = self._claim
         if claim is None or claim.consumer.batch or monotonic() > claim.began + LONGEST_HOLD:
@@ -489,9 +489,11 @@ class DatabaseSource(Source):
                 connections.close_all()
 
     def _keep_lease(self) -> None:
-        """Extend this worker's leases if that is due, unless a handler exceeds ``CONSUMER_TIMEOUT``.
+        """Extend this worker's leases once a third of the lease time has passed.
 
-        If a handler is slow, first release the claimed deliveries that have not started.
+        They are not extended after a handler has run for longer than ``CONSUMER_TIMEOUT``. If
+        handling the current claim takes longer than ``LONGEST_HOLD``, first release its deliveries
+        that have not started.
         """
         now = monotonic()
         with self._lock:
@@ -527,5 +529,8 @@ class DatabaseSource(Source):
 
 
 def _last_error(item: Incoming, reason: str) -> str:
-    """Return the reason, with the exception's text if the settings show it."""
+    """Return the text to store in the delivery's ``last_error``.
+
+    This is ``reason``, followed by the exception's message if ``SHOW_ERROR_DETAILS`` is on.
+    """
     return f"{reason}: {item.details}" if item.details else reason

@@ -1,7 +1,8 @@
 """Read the ``OUTBOX_ENCRYPTION`` setting, and load and cache the keyrings.
 
 Nothing is read at import time. The setting and each keyring are loaded on first use, and again
-after Django's ``setting_changed`` signal. ``reloading`` decides when a keyring is loaded again.
+after Django's ``setting_changed`` signal. The module ``encryption.reloading`` decides when else a
+keyring is reloaded.
 """
 
 from __future__ import annotations
@@ -370,7 +371,11 @@ def _providers(
 def _key_services(
     settings: Mapping[str, Any], providers: Mapping[str, Any], problems: list[tuple[str, str]]
 ) -> dict[str, KeyService]:
-    """Return the services in the ``KMS`` setting, and give each wrapped keyring its service."""
+    """Create the key management services of the ``KMS`` setting, and return them by name.
+
+    Each ``WrappedKeys`` provider in ``providers`` is given the service that decrypts its keys.
+    Mistakes in the setting are appended to ``problems``.
+    """
     container, entries = 'OUTBOX_ENCRYPTION["KMS"]', settings.get("KMS", {})
     hint = 'For example: "KMS": {"default": {"BACKEND": "django_outbox.encryption.kms.AwsKms"}}'
     if not isinstance(entries, Mapping) or not all(

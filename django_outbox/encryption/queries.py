@@ -283,7 +283,10 @@ def _refuse_copies(query: Any) -> None:
 
 
 class _Literal(Value):
-    """A literal for an encrypted column. django-mongodb-backend would not encrypt a ``Value``."""
+    """A ``Value`` that is encrypted when it is saved to an encrypted column.
+
+    django-mongodb-backend would save a plain ``Value`` without encrypting it.
+    """
 
     for_save = True
 
@@ -295,7 +298,8 @@ class _Literal(Value):
 def literal_to_insert(field: Any, prepared: Any, connection: Any) -> Any:
     """Return the text to insert on a database that cannot evaluate expressions in an INSERT.
 
-    Raise ``FieldError`` for an expression that is not a literal value.
+    ``prepared`` is what is about to be saved to the encrypted ``field``. A ``_Literal`` is
+    encrypted, any other expression raises ``FieldError``, and a plain value is returned unchanged.
     """
     __traceback_hide__ = True
     if isinstance(prepared, _Literal):

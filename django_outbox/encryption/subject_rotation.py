@@ -1,8 +1,8 @@
 """Key rotation for the per-person keys, and for the fields that are encrypted with them.
 
-Rotating the keyring ``subjects`` rewrites one short row for each person and no value. A value is
-rewritten if it is not encrypted with the key of the person whose id is in its row, if that person
-was erased, or if its blind index tag is being renewed.
+Rotating the keyring ``subjects`` re-encrypts only each person's key, not the field values that this
+key encrypts. A field value is rewritten only if it is not encrypted with the key of the person
+whose id is in its row, if that person was erased, or if its blind index tag is being renewed.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ from django_outbox.encryption.survey import locations_of
 
 
 def sources() -> Iterator[Source]:
-    """Yield the key rotation ``Source`` of each field with ``subject``, and of the persons' keys."""
+    """Yield the objects that count and re-encrypt per-person data during a key rotation.
+
+    There is one for each encrypted field that has the ``subject`` option, and one for the table of
+    per-person keys if those keys are configured.
+    """
     yield from map(SubjectFieldSource, subject_fields())
     if not conf.settings_problems() and subject_keys.is_configured():
         yield SubjectKeySource()
@@ -83,8 +87,9 @@ class SubjectFieldSource(FieldSource):
     def step(self, task: Task, after: Any) -> Step:
         """Re-encrypt the values in the next batch that do not use the key of their row's person.
 
-        If ``task.index`` is true, outdated blind index tags are recomputed too. Leftover values of
-        erased persons are replaced with the marker for erased values.
+        The batch starts after the row whose primary key is ``after``, or at the first row if that
+        is None. If ``task.index`` is true, outdated blind index tags are recomputed too. Leftover
+        values of erased persons are replaced with the marker for erased values.
         """
         __traceback_hide__ = True
         batch = self._next(task.using, after, task.limit)
@@ -201,7 +206,10 @@ class SubjectKeySource:
         return databases_with(SubjectKey)
 
     def try_decrypting(self, using: str, kids: Collection[str] = ()) -> Iterator[tuple[str, bool]]:
-        """Yield nothing, because decrypting a sample of the values also tests these keys."""
+        """Yield no test results, because the per-person keys need no decryption test of their own.
+
+        Decrypting a sample of the field values already decrypts the per-person keys that they use.
+        """
         return iter(())
 
     def census(self, using: str) -> Census:
@@ -221,7 +229,8 @@ class SubjectKeySource:
     def step(self, task: Task, after: Any) -> Step:
         """Re-encrypt the next batch of per-person keys with the primary key of ``subjects``.
 
-        Before the first batch, erasures that are missing from the erasure journal are added to it.
+        ``after`` is the id of the previous batch's last row, or None for the first batch. Before
+        the first batch, erasures that are missing from the erasure journal are added to it.
         """
         __traceback_hide__ = True
         ring = conf.keyring(conf.SUBJECTS)

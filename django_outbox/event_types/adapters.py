@@ -825,7 +825,11 @@ _CARRIERS = {
 
 
 def _annotations(kind: Any, member: str, seen: set[Any]) -> Iterator[tuple[str, Any]]:
-    """Yield a (field name, annotation) pair for each annotation on a type or nested in it."""
+    """Yield a (``Class.field``, annotation) pair for each annotation on a type or nested in it.
+
+    ``member`` names the field whose type is ``kind``, and is empty for the outermost type.
+    ``seen`` collects the classes that were already inspected, which are skipped.
+    """
     for part in _parts(kind, set()):
         if not isinstance(part, type):
             yield member, part
@@ -913,7 +917,10 @@ def _unreadable(library: _Library, definition: type[Any]) -> str:
 
 
 def _unwritable(write: Callable[[Any, _IsProtected], Any], payload: Any) -> str:
-    """Return the name of the field that cannot be serialised, or else the class name."""
+    """Return ``Class.field`` for the first field of ``payload`` that ``write`` cannot serialise.
+
+    Return only the class name if no single field fails.
+    """
     __traceback_hide__ = True
     with suppress(Exception):
         for name, _, _ in _members(type(payload)):

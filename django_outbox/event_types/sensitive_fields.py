@@ -30,7 +30,10 @@ from django_outbox.event_types.schemas import (
 
 
 class Mark(StrEnum):
-    """The schema keywords that mark a field as personal or forbidden."""
+    """The schema keywords that mark a field as personal or forbidden.
+
+    A personal field is encrypted. A payload that contains a forbidden field is rejected.
+    """
 
     SENSITIVE = "x-gdpr-sensitive"
     FORBIDDEN = "x-gdpr-forbidden"

@@ -1,7 +1,8 @@
 """Find the message that caused a message, and the messages that it caused.
 
-The column ``causation_id`` has no index, because every insert would pay for it. The search instead reads a
-fixed number of rows in the places where caused messages are, each through an index that exists anyway.
+The column ``causation_id`` has no index, because that would slow down every insert. The search for
+caused messages therefore reads a limited number of likely rows through existing indexes: those
+enqueued right after the message, those with its correlation id, and pending ones.
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ def compared(destination: Destination) -> Stored:
 
 
 def older_relays(using: str | None = None) -> list[str]:
-    """Return the names of the running relays whose release is too old to create deliveries.
+    """Return the names of the running relays whose library version cannot create deliveries.
 
     The list is empty if the settings do not need deliveries.
     """
@@ -151,14 +151,16 @@ def remove(
     with_deliveries: bool = False,
     progress: Callable[[int], object] = lambda deleted: None,
 ) -> int:
-    """Delete a stored consumer or publisher and its deliveries, and return the number of
-    deliveries.
+    """Delete a stored consumer or publisher, and return how many deliveries were deleted with it.
 
-    Each chunk of deliveries commits by itself. If the call is interrupted, repeat it. The messages and the
-    inbox are not changed.
+    Each chunk of deliveries commits by itself. If the call is interrupted, repeat it. The messages
+    and the inbox are not changed.
 
-    :param with_deliveries: Whether to delete open and dead deliveries too, which are then never handled.
-    :raises RemovalRefused: If it is still in use, or it has open or dead deliveries that may not be deleted.
+    :param with_deliveries: Whether to delete pending, blocked and dead deliveries too, which are
+        then never handled.
+    :param progress: Called after each chunk with the number of deliveries deleted so far.
+    :raises RemovalRefused: If the consumer or publisher is still in use, or if it has pending,
+        blocked or dead deliveries and ``with_deliveries`` is false.
     """
     check_removal(stored, with_deliveries=with_deliveries)
     remove_patterns(stored, stored.undeclared_patterns)

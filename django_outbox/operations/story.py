@@ -200,7 +200,8 @@ def _publishers(
 ) -> Iterator[Receiver]:
     """Yield the message's state at each publisher of its route.
 
-    The current route is used, because the row does not store which publishers it had.
+    ``known`` has the states that were read from the message's deliveries, by (kind, name). The
+    current route is used, because the row does not store which publishers it had.
     """
     settings = outbox_settings()
     route = settings.routes.route_for(row.topic)
@@ -341,11 +342,9 @@ def _unused(message: Message) -> None:
 def _names_in_inbox(alias: str) -> Iterator[str]:
     """Yield the distinct consumer names in the inbox table, up to ``_MAX_NAMES``.
 
-    A search by message id needs them, because the inbox's only index for it starts with the name.
-    Each name takes one index lookup.
-
-    A search by message id needs them, because the inbox's only index for it starts with the name.
-    Each name takes one index lookup, however many rows and tenants the consumer has.
+    A search by message id needs the names, because the index that contains the message id starts
+    with the consumer name. Each name takes one index lookup, however many rows and tenants the
+    consumer has.
     """
     if not has_table(ProcessedMessage, alias):
         return

@@ -127,8 +127,8 @@ class RabbitMQBroker(Broker):
     def destination(self, consumer: str, queue: str) -> Iterator[Destination]:
         """Yield an object that replays messages by publishing them directly to a consumer's queue.
 
-        If ``queue`` is empty, the queue is looked up in ``OUTBOX["TOPOLOGY"]``, and
-        ``NoQueueOfConsumer`` is raised unless exactly one fits. The connection is closed when the
+        If ``queue`` is empty, the consumer's queue is looked up in ``OUTBOX["TOPOLOGY"]``, and
+        ``NoQueueOfConsumer`` is raised if it has none or several. The connection is closed when the
         ``with`` block ends.
         """
         work_queue, patterns = _queue_of(topology(self.alias), consumer, queue)
@@ -188,7 +188,8 @@ def _unroutable(published: Mapping[str, str], bindings: Sequence[Binding]) -> di
 def _bound_queues(planned: Topology, bindings: Sequence[Binding]) -> list[WorkQueue]:
     """Return every queue that ``planned.exchange`` routes to, with the patterns that lead to it.
 
-    The partitions of a configured queue are returned as one queue.
+    A queue that the settings split into several RabbitMQ queues (partitions) is returned only once,
+    under its configured name.
     """
     keys: dict[str, set[str]] = {}
     for name, key in _queues_behind(planned.exchange, bindings):
@@ -223,8 +224,9 @@ def _queues_behind(
 def _queue_of(known: Topology, name: str, queue: str) -> tuple[WorkQueue, tuple[str, ...]]:
     """Return the queue and the topic patterns for a replay to the consumer ``name``.
 
-    ``queue`` names the queue. If it is empty, the queue is looked up in ``known``, and
-    ``NoQueueOfConsumer`` is raised unless exactly one fits.
+    ``queue`` names the queue. If it is empty, use the queue in ``known`` that is named after the
+    consumer, or else lists it, or else lists no consumers and receives all of its topics. Raise
+    ``NoQueueOfConsumer`` if that gives no queue or several.
     """
     patterns = consumer_named(name).patterns if is_registered(name) else ()
     named = known.work_queue(queue) if queue else known.queue_of(name)

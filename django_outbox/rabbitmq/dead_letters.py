@@ -177,8 +177,9 @@ class RabbitMQDeadLetters:
     def returning(self, queue: str) -> Iterator[SendBack]:
         """Yield a function that requeues dead letters that are stored in the database.
 
-        The function publishes them to the queue in which they failed, and returns the positions of
-        those that RabbitMQ confirmed. ``queue`` is the dead-letter queue that they were taken from.
+        The function publishes a list of them to the queue in which they failed, and returns the
+        list indexes of those that RabbitMQ confirmed. ``queue`` is the dead-letter queue that they
+        were taken from.
         """
 
         def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
@@ -378,9 +379,10 @@ def _try_lock(broker: AskingConnection, queue: str) -> bool:
 
 
 def _wait_for_return(broker: AskingConnection, queue: str, visit: Visit) -> None:
-    """Wait until RabbitMQ has returned the dead letters that were only read to their queue.
+    """Wait until the dead letters that ``visit`` read but did not remove are back in ``queue``.
 
-    Otherwise the next reader could miss some of them.
+    Otherwise the next reader could miss some of them. The wait ends after ``_RETURN_TIMEOUT``
+    seconds at the latest.
     """
     until = monotonic() + _RETURN_TIMEOUT
     kept = visit.total - visit.requeued - visit.discarded

@@ -149,7 +149,7 @@ class ProcessMetrics:
         }
 
     def connect(self) -> None:
-        """Connect the signal receivers and the observer that update the metrics."""
+        """Start updating the metrics from the outbox's signals and from publisher and consumer calls."""
         for signal, receiver in self._receivers.items():
             signal.connect(receiver, weak=False)
         add_observer(self._observer)

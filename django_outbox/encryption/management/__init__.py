@@ -57,11 +57,14 @@ def add_tenant_arguments(parser: ArgumentParser) -> None:
 
 
 def chosen_tenant(options: Mapping[str, Any]) -> AbstractContextManager[object]:
-    """Return a context manager that activates the tenant in ``--tenant``, or none.
+    """Return a context manager that applies the option ``--tenant`` or ``--no-tenant``.
 
-    ``--no-tenant`` activates none. Without either option, the active tenant stays active. If the
-    project has tenants and none is active, that raises ``CommandError``, because a forgotten option
-    would address the wrong person. So does ``--tenant`` in a project without tenants.
+    Inside the block, the named tenant or no tenant is active. Without either option, the active
+    tenant stays active.
+
+    Raise ``CommandError`` if neither option is given and none of the project's tenants is active,
+    because the command could then affect the wrong person. Also raise it for ``--tenant`` in a
+    project without tenants.
     """
     hook, name = detected(), options["tenant"]
     if hook is None:

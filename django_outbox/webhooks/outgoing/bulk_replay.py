@@ -70,7 +70,7 @@ class BulkReplay(BulkAction):
         )
 
     def is_permitted(self) -> bool:
-        """Return whether the user may view and operate endpoints."""
+        """Return whether the user may view endpoints and has the permission ``operate_endpoint``."""
         may_operate = self.request.user.has_perm("django_outbox_webhooks.operate_endpoint")
         return may_operate and self.admin.has_view_permission(self.request)
 
