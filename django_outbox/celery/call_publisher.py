@@ -113,10 +113,11 @@ class CallPublisher(TaskPublisher):
         ]
 
     def call_of(self, message: Message) -> TaskCall | Receipt:
-        """Return the task message to send for an outbox row, or a receipt that says why not.
+        """Return the task message to send for an outbox row, or a ``Receipt`` if it cannot be sent.
 
-        A receipt is returned if the task has expired or cannot be decrypted. On RabbitMQ, one is
-        also returned if the call has its own queue definition, which has not been declared yet.
+        It cannot be sent if the task has expired or cannot be decrypted. On RabbitMQ, it also
+        cannot be sent yet if the task call defines its own queue, and that queue has not been
+        declared.
         """
         try:
             call = stored_call(message)
@@ -235,8 +236,8 @@ def _send_task_sent_events(app: Any, calls: Iterable[StoredCall]) -> None:
 def _address(call: StoredCall, declare: tuple[Entity, ...]) -> TaskRoute:
     """Return the exchange and routing key to which a stored task message must be sent.
 
-    Celery's routing for delayed delivery is removed, because the message already waited in the
-    outbox.
+    The result also holds ``declare``, the queues and exchanges to declare before sending. Celery's
+    routing for delayed delivery is removed, because the message already waited in the outbox.
     """
     if call.exchange == _DELAYED_EXCHANGE:
         return TaskRoute(

@@ -139,7 +139,12 @@ def _trim(alias: str) -> None:
 
 
 def _storable(row: StoredFailure, text: str, message: Message, alias: str) -> dict[str, str] | None:
-    """Return the value of the column ``traceback``, or None if the text must not be stored."""
+    """Return the traceback ``text`` as a value for ``row.traceback``, or None to store no
+    traceback.
+
+    If the project has a keyring, the text is encrypted, and the result is None if that fails.
+    Without a keyring, the text is stored in plaintext only if ``SHOW_ERROR_DETAILS`` allows it.
+    """
     __traceback_hide__ = True
     if not text:
         return None

@@ -368,9 +368,9 @@ def _move_cursor(alias: str, consumer: str, message: Message) -> bool:
 def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> None:
     """Create an ``AggregateCursor`` row for each aggregate that does not have one yet.
 
-    A new row starts below every sequence number, with one exception. An event without an aggregate
-    type is tracked under its source. If a row with an empty type exists for the same aggregate id,
-    the new row starts at that row's sequence.
+    A new row normally starts below every sequence number. If the event has no aggregate type, its
+    CloudEvents ``source`` is stored as the type. That row starts at the sequence of the consumer's
+    row with the same aggregate id and an empty type, if there is one.
     """
     subjects = {each.aggregate_id for each in messages if each.source and not each.aggregate_type}
     noted = _without_source(alias, consumer, subjects) if subjects else {}
@@ -454,7 +454,11 @@ class InboxCache:
             raise PostponeMessage(timedelta(seconds=5), reason) from error
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
-        """Store the message id in the cache for the inbox's retention period."""
+        """Record in the cache, for the inbox's retention period, that the consumer has processed a
+        message.
+
+        ``row`` is the result of ``inbox_row()``. Only its message id is used.
+        """
         timeout = self.keep.total_seconds() if self.keep else None
         self.cache.set(self._key(consumer, row["message_id"]), 1, timeout)
 
@@ -484,8 +488,8 @@ def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
 def forget(declared: Consumer, messages: Sequence[Message]) -> None:
     """Remove the messages from the consumer's inbox, so that it handles them again if redelivered.
 
-    If the consumer has ``drop_stale``, it handles only the message with the highest sequence that
-    it has seen for an aggregate again. It still skips the earlier ones as stale.
+    A consumer with ``drop_stale`` still skips a message as stale if it has seen a higher sequence
+    for the same aggregate.
     """
     by_tenant: dict[str | None, list[Message]] = defaultdict(list)
     for message in messages:
@@ -593,14 +597,16 @@ def _classified(error: BaseException, alias: str) -> Failed:
 def refuse_lost_connections(
     consumer: str, alias: str, messages: Sequence[Message], error: Exception
 ) -> None:
-    """Raise ``RejectMessage`` if a handler has lost its database connection too often for a message.
+    """Raise ``RejectMessage`` if a handler has lost its database connection too often for a
+    message.
 
     Call this when the handler has raised ``error``. If the connection to the database ``alias`` is
-    lost, that is counted for each message, up to ``MAX_LOST_CONNECTIONS``. Without this limit, a
-    statement that crashes the server or is too large for it would be retried forever.
+    lost, one loss is counted for each message. More than ``MAX_LOST_CONNECTIONS`` losses are too
+    many. Without this limit, a statement that crashes the server or is too large for it would be
+    retried forever.
 
-    If ``error`` is not the connection error itself, the connection error is set as its
-    ``__cause__``. Nothing is done if ``error`` is a ``RejectMessage`` or a ``PostponeMessage``.
+    If ``error`` is not the connection error itself, ``error.__cause__`` is set to the connection
+    error. Nothing is done if ``error`` is a ``RejectMessage`` or a ``PostponeMessage``.
     """
     if isinstance(error, RejectMessage | PostponeMessage):
         return

@@ -369,10 +369,11 @@ def _array(ids: Collection[int]) -> str:
 
 
 def _fenced(deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True) -> list[Any]:
-    """Return the parameters for the ``START`` and ``FINISH`` statements.
+    """Return the parameters for the SQL statements that start or finish these deliveries.
 
-    They are the attempt number, the deliveries' ids and their lease token. The attempt number is
-    None for several deliveries, or if ``is_counted`` is false.
+    They are the attempt number to store, the deliveries' ids and their lease token. The attempt
+    number is None, so that no attempt is counted, if there are several deliveries or if
+    ``is_counted`` is false.
     """
     ids = _array([each.id for each in deliveries])
     return [attempt_of(deliveries) if is_counted else None, ids, deliveries[0].token.hex]

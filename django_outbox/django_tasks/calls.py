@@ -100,9 +100,9 @@ def enqueue_task(
 ) -> KeyedResult[TaskResult[P, R]]:
     """Write the task message in the current transaction, or in a new one if none is open.
 
-    With ``seal``, the arguments are encrypted. Return the ``TaskResult`` together with the effect
-    that ``key`` had. If a ``Unique`` key drops the task, the result is that of the task which is
-    already waiting.
+    With ``seal``, the arguments are encrypted. ``key`` is a ``Replace`` or ``Unique`` message key.
+    Return the ``TaskResult`` and a ``KeyOutcome``, which says for example that the task was dropped
+    as a duplicate. In that case, the ``TaskResult`` is that of the task which is already waiting.
     """
     __traceback_hide__ = True
     given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
@@ -241,7 +241,10 @@ def _task(payload: Any) -> Task[..., Any]:
 
 
 def _sealed(value: Any, topic: str, message_id: UUID, name: str, using: str) -> dict[str, str]:
-    """Encrypt the value so that it can only be decrypted as this field of this message."""
+    """Encrypt the value so that it can only be decrypted as the field ``name`` of this message.
+
+    The keyring is first checked against the key fingerprints in the database ``using``.
+    """
     __traceback_hide__ = True
     ring = keyring()
     verify_for_writing(ring, using)
@@ -343,7 +346,8 @@ def _unsaved_run(message: Message) -> TaskRun:
 def _stored_run(message: Message, worker: str = "") -> TaskRun | None:
     """Return the task's ``TaskRun`` row, or None if the task was never attempted.
 
-    If only the task's delivery has recorded the first attempt, create the row from the delivery.
+    If there is no row yet, but the task's delivery shows an attempt, create the row from the
+    delivery. ``worker`` is the worker id to record in it, by default the one in the delivery.
     """
     runs = TaskRun.objects.using(_alias()).filter(message_id=message.id)
     if (run := runs.first()) is not None:

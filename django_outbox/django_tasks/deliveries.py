@@ -37,8 +37,8 @@ def delivery_of(message_id: UUID) -> Delivery | None:
     """Return the delivery of the Django task with this message id, or None if it has none.
 
     The delivery is annotated with ``task_status``, which is ``"READY"``, ``"RUNNING"`` or
-    ``"FAILED"``. It is None if the delivery is done, because only the ``TaskRun`` row knows how the
-    task ended.
+    ``"FAILED"``. For a delivery that is done, ``task_status`` is None, because only the ``TaskRun``
+    row records how the task ended.
     """
     alias = outbox_alias()
     if connections[alias].vendor == "mongodb":

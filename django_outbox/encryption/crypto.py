@@ -81,7 +81,10 @@ class Token(NamedTuple):
 
 
 def header(kid: str) -> str:
-    """Return the authenticated prefix of every value that is encrypted with this key."""
+    """Return the prefix ``ob1.g.<kid>.`` of every ciphertext that is made with the key ``kid``.
+
+    The prefix is part of the authenticated data, so changing it makes decryption fail.
+    """
     return f"{PREFIX}{kid}."
 
 

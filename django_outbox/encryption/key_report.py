@@ -110,9 +110,12 @@ def unreadable(
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:
     """Count, by key, the values of a column or table that need a key which is unavailable.
 
-    Counting reads every value, so the result is empty unless a key with a recorded fingerprint is
-    unavailable. Old keys are not reported if ``outbox_reencrypt`` has nothing left to do here,
-    because the values that it skips, such as published messages, no longer need their key.
+    Counting reads every value, so it is skipped, and the result is empty, unless a key whose
+    fingerprint is recorded in the database ``using`` is unavailable.
+
+    If ``outbox_reencrypt`` has nothing left to do in ``source``, only the keyrings' primary keys
+    are reported. The values that still have an older key, such as published messages, no longer
+    need to be decrypted.
     """
     by_name = {ring.name: ring for ring in rings}
     if not fingerprints.keys_are_missing(by_name.values(), using):

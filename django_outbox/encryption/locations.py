@@ -85,7 +85,8 @@ def is_replica(alias: str) -> bool:
 
     A replica has ``TEST["MIRROR"]`` in its settings, is a PostgreSQL server in recovery, or is a
     MySQL server with the global ``read_only`` flag. A connection that is merely read-only does not
-    count, because an archive has values of its own that still need their keys.
+    count. It may lead to an archive database, whose values exist nowhere else and still need their
+    keys.
     """
     if is_mirror(alias):
         return True

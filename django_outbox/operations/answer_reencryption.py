@@ -152,12 +152,11 @@ class _AnswerSource(ABC):
                 return
 
     def _kids(self, using: str, after: Any, limit: int) -> tuple[Any, list[tuple[Any, str]]]:
-        """Read the next batch of rows, and find out which encryption key each of them uses.
+        """Read up to ``limit`` rows after the row id ``after``, and find each row's encryption key.
 
-        Return the position of the following batch, or None, and a (row id, key id) pair for each
-        row.
-
-        The key id is empty if the value is damaged, or is plaintext that should be encrypted.
+        Return the ``after`` for the next call, which is None after the last batch, and a list of
+        (row id, key id) pairs. The key id is empty if the value is damaged or is plaintext.
+        Plaintext rows are listed only if ``is_on()`` is true.
         """
         rows = all_rows(self.model, using).filter(self.finished).order_by("pk")
         is_on = self.is_on()

@@ -118,7 +118,9 @@ class DeadDeliveries:
     ) -> Visit:
         """Requeue or discard the matching dead deliveries, oldest first, and return the counts.
 
-        Each chunk commits separately, and no further chunk starts after ``seconds``.
+        They are changed in chunks, each in its own transaction. After each chunk, ``progress`` is
+        called with the number of deliveries read so far. No further chunk starts once ``seconds``
+        have passed.
         """
         matching = self.matching(queue, selection)
         ordered = matching.order_by("id").values_list("id", flat=True)

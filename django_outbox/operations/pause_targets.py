@@ -25,10 +25,11 @@ from django_outbox.tenants import current_tenant
 
 
 def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
-    """Check that a topic, consumer or queue can be paused, and return the topic patterns that relays
-    must then stop publishing.
+    """Check that a topic, consumer or queue can be paused, and return the topic patterns that
+    relays must then stop publishing.
 
-    The result is empty if workers apply the pause instead of relays, as they do for a queue.
+    ``alias`` is the database in which the consumer processes store their heartbeats. The result is
+    empty if workers apply the pause instead of relays, as they do for a queue.
 
     :raises PauseRefused: If the target is unknown or cannot be paused.
     """

@@ -107,8 +107,8 @@ class LocalPublisher(InProcessPublisher):
     def _attempt(self, consumer: Consumer, message: Message) -> Result:
         """Call the consumer with the message, and return the result.
 
-        If the consumer repeatedly waited a long time for a service that is down, it is not called
-        for this topic for a while. Its last failure is returned instead.
+        If two calls in a row for this consumer and topic were slow and ended in an outage, further
+        calls are skipped for a while, and the last failure is returned instead.
         """
         key, began = (consumer.name, message.topic), monotonic()
         previous = self._slow_outages.get(key)

@@ -98,7 +98,10 @@ def read_consumer_options(
 
 
 def create_worker(options: ConsumerOptions, on_turn: Callable[[], object] = lambda: None) -> Worker:
-    """Return a worker that runs the consumers on the queues. It does not connect yet."""
+    """Return a worker that runs the consumers on the queues. It does not connect yet.
+
+    The worker calls ``on_turn`` between messages and regularly while it is idle.
+    """
     return Worker(RabbitMQSource(options), options.consumers, on_turn=on_turn)
 
 
@@ -201,8 +204,9 @@ class RabbitMQSource(Source):
 
         The message is copied to a queue in which it waits, and the original is acknowledged once
         the copy is confirmed. ``failures`` is the number of failed attempts to record in the copy.
-        If the message has not yet waited out an earlier delay, the rest of that delay is used
-        instead.
+
+        A long delay takes several stays in a wait queue. If the message arrived before it was due,
+        it waits for the rest of its earlier delay, and ``delay`` is ignored.
         """
         if item.due_at and item.due_at > datetime.now(UTC):
             delay = still_to_wait(item.headers)  # This is the next step of a long delay.
@@ -236,8 +240,8 @@ class RabbitMQSource(Source):
     def flush(self) -> None:
         """Send the collected acks now.
 
-        If the ack of a retried delivery were lost, both the original and its copy would be
-        delivered.
+        The worker calls this before it handles a message that may crash the process. A crash would
+        lose unsent acks, and a message that ``retry()`` has copied would then be delivered twice.
         """
         if self._subscription:
             self._subscription.flush()
@@ -252,12 +256,13 @@ class RabbitMQSource(Source):
         )  # Nothing is delivered while the prefetch limit is reached.
 
     def keep_alive(self, *, idle: bool) -> None:
-        """Make the next ``fetch()`` resubscribe if the prefetch limit does not suit the handlers.
+        """Make the next ``fetch()`` resubscribe if the prefetch limit is too high or too low for
+        the speed of the handlers.
 
-        Subscribing again returns the prefetched messages to RabbitMQ before slow handlers let them
-        exceed its ``consumer_timeout``. Until then, the worker skips those messages. The decision
-        is never reversed, because later messages would then overtake the skipped ones. Nothing is
-        checked while the worker is ``idle``.
+        Resubscribing returns the prefetched messages to RabbitMQ, so that they do not exceed its
+        ``consumer_timeout`` behind slow handlers. Until that ``fetch()``, the worker skips them. A
+        planned resubscription is never cancelled, because later messages would then overtake the
+        skipped ones. Do nothing if ``idle`` is true.
         """
         subscription = self._subscription
         if subscription and not idle and self._prefetch.needs_resize(subscription.unacked):
@@ -314,10 +319,11 @@ class RabbitMQSource(Source):
 
 
 def may_be_poison(delivery: Delivery) -> bool:
-    """Return whether the message was redelivered so often that it may have crashed a consumer process.
+    """Return whether the message was redelivered so often that it may have crashed a consumer
+    process.
 
     That takes two redeliveries on a quorum queue, and one on a classic queue, which does not count
-    them. A header preserves the suspicion when the message is retried.
+    them. When such a message is retried, its copy gets a header for which this also returns True.
     """
     headers = delivery.headers
     if has_poison_mark(headers):

@@ -123,7 +123,8 @@ class Subscription(Connection):
     ) -> None:
         """Connect and subscribe, with a limit of ``prefetch`` unacknowledged deliveries per queue.
 
-        Consuming starts only if all needed exchanges and queues exist. Those that the user has no
+        Consuming starts only if ``queues``, ``needed_queues`` and ``needed_exchanges`` all exist.
+        The last two are only checked, not consumed from. Any that the RabbitMQ user has no
         permission to inspect are assumed to exist.
         """
         self.obstacle: CloseReason | None = None
@@ -226,9 +227,9 @@ class Subscription(Connection):
             self._channel.add_on_cancel_callback(self._on_cancelled)
 
     def _check_next(self) -> None:
-        """Check that the next needed exchange or queue exists.
+        """Ask RabbitMQ whether the next exchange or queue in ``_unchecked`` exists.
 
-        After the last one, start consuming.
+        If none is left, set the prefetch limit and start consuming.
         """
         if not self._unchecked:
             self._channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)

@@ -128,9 +128,9 @@ class Forwarder:
     def aliases(self) -> set[str]:
         """Return the aliases of the publishers for which this relay has to look for deliveries.
 
-        These are the publishers of routes that name several, and publishers that got deliveries
-        under earlier settings. Publishers that themselves create deliveries are left out. Only the
-        first successful call queries the database.
+        These are the publishers of every route that has more than one publisher, and those that got
+        deliveries under earlier settings. Publishers that themselves create deliveries are left
+        out. The result is cached.
         """
         if self._aliases is None:
             self._aliases = self._find_aliases()

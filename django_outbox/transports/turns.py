@@ -28,9 +28,10 @@ class Turns:
     """Decides when each worker thread of a process may call a handler. That permission is called a
     *turn*.
 
-    Normally a thread never waits. But a crash interrupts the handlers of all threads, so an attempt
-    after which a crash would dead-letter the message must run alone. A handler that has exceeded
-    ``CONSUMER_TIMEOUT`` is no longer waited for.
+    Normally a thread never waits. But a crash interrupts the handlers of all threads, and counts
+    against all their messages. If one more crash would dead-letter a message, its handler therefore
+    runs while no other handler does. Threads do not wait for a handler that has run for longer than
+    ``CONSUMER_TIMEOUT``.
     """
 
     def __init__(self) -> None:

@@ -237,7 +237,11 @@ class Command(OutboxCommand):
 
 
 def _recorded(verb: str, which: str, options: dict[str, Any]) -> AbstractContextManager[AuditEntry]:
-    """Return a context manager that records the action. Listings and dry runs are not recorded."""
+    """Return a context manager that records an action in the audit log, unless it is a dry run.
+
+    ``verb`` is the action, such as "requeue", and ``which`` describes the selected dead letters.
+    For a listing, ``verb`` is empty and nothing is recorded.
+    """
     if not verb or options["dry_run"]:
         return nullcontext(AuditEntry())
     return audited(f"dead_letters.{verb}", which, reason=options["reason"])

@@ -100,7 +100,11 @@ class Verifier(ABC):
 
     @abstractmethod
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
-        """Return whether the request has a valid signature for this secret. Compare with ``equal()``."""
+        """Return whether the request has a valid signature for this secret.
+
+        In a subclass, compare the signatures with this module's ``equal()``, which takes constant
+        time.
+        """
 
     @abstractmethod
     def event_id(self, request: WebhookRequest) -> str:

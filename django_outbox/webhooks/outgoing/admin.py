@@ -257,7 +257,7 @@ class EndpointAdmin(_ModelAdmin):
     @method_decorator(sensitive_post_parameters("url"))
     @sensitive_variables()
     def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        """Show or save the form, and keep the URL out of error reports."""
+        """Show or save the form, and keep the endpoint's URL out of error reports."""
         return super().changeform_view(request, *args, **kwargs)
 
     def render_change_form(
@@ -494,7 +494,8 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Attempt], search_term: str
     ) -> tuple[QuerySet[Attempt], bool]:
-        """Return the attempts whose message id is the search term, and False for "no duplicates".
+        """Return the attempts whose message id is the search term, and False as Django's
+        ``may_have_duplicates``.
 
         An empty term matches all attempts, and any other term that is not a UUID matches none.
         """

@@ -149,10 +149,12 @@ class Command(BaseCommand):
         kms_key: str | None = None,
         kms: str | None = None,
     ) -> None:
-        """Print a new random key as a keyring entry. The key is not stored anywhere.
+        """Print a new random key as an entry for the keyring ``ring``. The key is not stored
+        anywhere.
 
-        If ``kms_key`` is given, the key is printed encrypted with that KMS key. It is required if
-        ``kms`` is given or the keyring uses a KMS.
+        If ``kms_key`` is given, the new key is printed encrypted with that key of the KMS named
+        ``kms``, by default the keyring's own KMS. ``kms_key`` is required if ``kms`` is given or
+        the keyring uses a KMS.
         """
         kid = kid or f"{datetime.now(UTC):%Y%m%d}"
         key = Key.of(kid, os.urandom(KEY_BYTES), state)
@@ -217,7 +219,9 @@ class Command(BaseCommand):
     def destroy(self, ring: str, kid: str, ignore: Collection[str] = ()) -> None:
         """Mark the key as destroyed, and print the entry that must replace it in the keyring.
 
-        This waits until other processes have noticed. Raise ``StillInUse`` if a value uses the key.
+        This waits until other processes have stopped encrypting with the key. Raise ``StillInUse``
+        if a value uses the key, or if a table cannot be inspected. ``ignore`` names the schemas,
+        databases or fields that need not be inspected.
         """
 
         def wait(seconds: float) -> None:
