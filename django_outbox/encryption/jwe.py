@@ -242,8 +242,10 @@ def _unwrap(
 
     Raise ``UnknownKey``, ``KeyDisabled`` or ``KeyDestroyed`` if no usable key can decrypt it.
 
-    The wrapping key is derived for the topic in the header. A field that was copied from another
-    topic is therefore reported as a decryption failure and not as a missing key.
+    ``header`` is the field's own JWE header, which names the topic that it was encrypted for. The
+    key from ``keyring`` is derived for that topic, not for the message's topic, so this function
+    also succeeds for a field that was copied from another topic. ``open_member()`` then compares
+    the two topics and raises ``DecryptionFailed``, instead of a misleading ``UnknownKey``.
     """
     __traceback_hide__ = True
     kid = header["kid"]

@@ -166,7 +166,11 @@ class SensitiveFields:
         return any(mark in position.marks for position in self._along(pointer))
 
     def protect(self, pointer: str) -> bool:
-        """Return whether the field at the JSON pointer, or a parent, is personal or forbidden."""
+        """Return whether the schema marks the field at the JSON pointer, or one of its parents.
+
+        Both annotations count: ``x-gdpr-sensitive`` for a field that is encrypted, and
+        ``x-gdpr-forbidden`` for a field that a payload must not contain.
+        """
         return any(position.marks for position in self._along(pointer))
 
     def describe(self, pointer: str) -> bool:

@@ -320,9 +320,11 @@ def _starts(
 def _commit_start(client: Consumer, queue: str, topic: _Topic) -> None:
     """Commit the offsets at which the remaining dead letters begin, so that later reads start there.
 
-    A partition's offset is that of its first remaining dead letter, or else its end. The offset is
-    moved back if it would skip a marker record that later reads need in order to recognize a
-    removed dead letter in another partition.
+    A partition's offset is that of its first remaining dead letter, or else its end.
+
+    Kafka cannot delete a record, so a dead letter is removed by appending a *marker* record that
+    names it, possibly to another partition. If later reads would see a removed dead letter but skip
+    its marker, the offset of the marker's partition is moved back to the marker.
     """
     starts, needed = dict(topic.ends), topic.letters
     while needed:
