@@ -77,7 +77,7 @@ WHERE id IN (
         SELECT id, size,
             sum(size) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS running
         FROM (
-            SELECT {order}, size FROM {table}
+            SELECT {order}, size FROM {table} {indexed_by}
             WHERE status = 'pending' AND {free}
             ORDER BY {order}
             LIMIT %s
@@ -147,6 +147,8 @@ class SQLite(Database):
             limits,
             count_attempt=COUNT_ATTEMPT,
             lease_end=NOW_PLUS.format(seconds="%s"),
+            # Recent versions of SQLite would read all due rows and sort them by priority.
+            indexed_by="INDEXED BY django_outbox_tasks" if limits.by_priority else "",
             returning=", ".join(_AS.get(column, column) for column in CLAIMED_COLUMNS),
         )
         taking = (lease.token.hex, _seconds(lease.seconds), lease.leased_by)
