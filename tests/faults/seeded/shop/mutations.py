@@ -9,6 +9,7 @@ from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.webhooks.outgoing import publisher
+from django_outbox.webhooks.outgoing.declarations import OwnerKey
 
 
 def settle_before_handler():
@@ -37,4 +38,4 @@ def no_order():
 
 def wrong_owner():
     """Send every webhook to the endpoints of the account 0."""
-    publisher.owner_of = lambda message, tenant: "0"
+    publisher.owner_of = lambda message, tenant: OwnerKey("", "0")
