@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial, reduce
-from operator import or_
+from functools import partial
 from time import monotonic
 from uuid import UUID
 
-from django.db import connections
-from django.db.models import Count, Max, Q
+from django.db.models import Count, Max
 
 from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit
-from django_outbox.databases.clock import as_parameter, as_utc
+from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.exceptions import MalformedMessage
@@ -29,7 +27,6 @@ from django_outbox.operations.changes import CHUNK, discard_line
 from django_outbox.operations.dead_letters import GROUPS, PAGE, FoundLetters, Group, log_change
 from django_outbox.operations.replay_to_consumer import messages_of
 from django_outbox.operations.selection import Selection
-from django_outbox.routing import pattern_regex
 
 
 @dataclass(frozen=True)
@@ -148,21 +145,11 @@ class DeadDeliveries:
         """Return the dead deliveries in this queue that match the selection's filters."""
         dead = Delivery.objects.using(self.alias).dead()
         rows = dead.filter(destination_id=self.destinations[queue])
-        if selection.topics:
-            topics = (Q(topic__regex=pattern_regex(each)) for each in selection.topics)
-            rows = rows.filter(reduce(or_, topics))
-        if selection.error:
-            rows = rows.filter(last_error__icontains=selection.error)
-        if selection.cause:
-            rows = rows.filter(last_cause=selection.cause)
-        if selection.message_ids:
-            rows = rows.filter(message_id__in=selection.message_ids)
-        connection = connections[self.alias]
-        if selection.since is not None:
-            rows = rows.filter(finished_at__gte=as_parameter(selection.since, connection))
-        if selection.until is not None:
-            rows = rows.filter(finished_at__lt=as_parameter(selection.until, connection))
-        return rows
+        return rows.filter(
+            selection.dead_letter_filter(
+                self.alias, error="last_error", cause="last_cause", dead_at="finished_at"
+            )
+        )
 
 
 def queue_of(destination: Destination) -> str:

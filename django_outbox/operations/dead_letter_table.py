@@ -7,14 +7,13 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial, reduce
-from operator import or_
+from functools import partial
 from time import monotonic
 from typing import Final, NoReturn
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Count, Max, Q, QuerySet
+from django.db.models import Count, Max, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.dead_letters import (
@@ -38,7 +37,6 @@ from django_outbox.operations.dead_letter_queues import (
 )
 from django_outbox.operations.dead_letters import GROUPS, PAGE, FoundLetters, Group, log_change
 from django_outbox.operations.selection import Selection
-from django_outbox.routing import pattern_regex
 
 #: The number of dead letters that are requeued or discarded in one step.
 STEP: Final = 200
@@ -164,22 +162,15 @@ class DeadLetterTable:
         ``dead``.
         """
         rows = _dead(self.alias).filter(queue=self._keys[queue])
-        if selection.topics:
-            topics = (Q(topic__regex=pattern_regex(each)) for each in selection.topics)
-            rows = rows.filter(reduce(or_, topics))
-        if selection.error:
-            rows = rows.filter(reason__icontains=selection.error)
-        if selection.cause:
-            rows = rows.filter(cause=selection.cause)
-        if selection.message_ids:
-            rows = rows.filter(message_id__in=selection.message_ids)
-        connection = connections[self.alias]
-        if selection.since is not None:
-            rows = rows.filter(dead_at__gte=as_parameter(selection.since, connection))
-        if selection.until is not None:
-            rows = rows.filter(dead_at__lt=as_parameter(selection.until, connection))
+        rows = rows.filter(
+            selection.dead_letter_filter(
+                self.alias, error="reason", cause="cause", dead_at="dead_at"
+            )
+        )
         if selection.moved_until is not None:
-            rows = rows.filter(changed_at__lte=as_parameter(selection.moved_until, connection))
+            rows = rows.filter(
+                changed_at__lte=as_parameter(selection.moved_until, connections[self.alias])
+            )
         return rows
 
     def of_messages(self, ids: Collection[UUID]) -> list[tuple[str, StoredDeadLetter]]:

@@ -161,6 +161,27 @@ class Selection:
         after, before = rows_of_time(among.db, self.since, self.until)
         return run(replace(self, after=after, before=before or 0))
 
+    def dead_letter_filter(self, using: str, *, error: str, cause: str, dead_at: str) -> Q:
+        """Return the condition that selects dead letters in a table of the database ``using``.
+
+        The other arguments name the table's columns for the error text, the cause and the time at
+        which the message became dead.
+        """
+        found = Q()
+        for pattern in self.topics:
+            found |= Q(topic__regex=pattern_regex(pattern))
+        if self.error:
+            found &= Q((f"{error}__icontains", self.error))
+        if self.cause:
+            found &= Q((cause, self.cause))
+        if self.message_ids:
+            found &= Q(message_id__in=self.message_ids)
+        if self.since is not None:
+            found &= Q((f"{dead_at}__gte", as_parameter(self.since, connections[using])))
+        if self.until is not None:
+            found &= Q((f"{dead_at}__lt", as_parameter(self.until, connections[using])))
+        return found
+
     def selects(self, letter: DeadLetter) -> bool:
         """Return whether a dead letter matches the topic, error, cause, message id and time filters.
 
