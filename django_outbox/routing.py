@@ -129,19 +129,41 @@ def _overlap(words: Sequence[str], others: Sequence[str]) -> bool:
 
 
 def covers(patterns: Collection[str], other: str) -> bool:
-    """Return whether every topic that matches ``other`` also matches one of the ``patterns``.
+    """Return whether every topic that matches ``other`` also matches one of the ``patterns``."""
+    # Topics that have been read equally far differ only in what is left of the patterns.
+    states = {_Rests(frozenset(tuple(each.split(".")) for each in patterns), is_at_start=True)}
+    for word in other.split("."):
+        if word != "#":
+            states = {each.after(word) for each in states}
+        while word == "#" and (new := {each.after(word) for each in states} - states):
+            states |= new
+    return all(each.is_at_start or each.is_match for each in states)
 
-    The answer comes from sample topics, in which each ``#`` of the pattern ``other`` is replaced by
-    zero to six words. Longer topics are not tried.
-    """
-    for number in range(7):
-        # '~' is a word that no pattern contains, so only a wildcard can match it.
-        any_words = ".".join("~" * number)
-        words = other.replace("*", "~").replace("#", any_words).split(".")
-        topic = ".".join(filter(None, words))
-        if topic and not any(matches(each, topic) for each in patterns):
-            return False
-    return True
+
+@dataclass(frozen=True, slots=True)
+class _Rests:
+    """The words that are left of some patterns after the first words of a topic have matched."""
+
+    rests: frozenset[tuple[str, ...]]
+    is_at_start: bool = False
+
+    @property
+    def is_match(self) -> bool:
+        """Return whether a topic that ends here matches one of the patterns."""
+        return any(set(rest) <= {"#"} for rest in self.rests)
+
+    def after(self, word: str) -> _Rests:
+        """Read one more word. A wildcard stands for a word that no pattern contains."""
+        found = set()
+        for rest in self.rests:
+            for position, expected in enumerate(rest):
+                if expected == "#":
+                    found.add(rest[position:])
+                    continue
+                if expected in (word, "*"):
+                    found.add(rest[position + 1 :])
+                break
+        return _Rests(frozenset(found))
 
 
 @dataclass(frozen=True, slots=True)

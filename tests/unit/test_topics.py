@@ -1,4 +1,5 @@
 import re
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -78,10 +79,25 @@ def test_patterns_overlap_or_not(pattern, other, expected):
         (["*", "*.*"], "#", False),
         (["*.paid"], "invoice.*", False),
         ([], "#", False),
+        (["a", "*.#.a.*.#"], "#.a.#", False),
+        (["a.#", "*.#.a.#"], "#.a.#", True),
+        (["*.#"], "#", True),
+        ([".".join("*" * length) for length in range(1, 9)], "#", False),
     ],
 )
 def test_patterns_cover_another_where_no_topic_under_it_is_left_out(patterns, other, expected):
     assert covers(patterns, other) is expected
+
+
+SHORT_PATTERNS = st.lists(st.sampled_from("ab*#"), min_size=1, max_size=3).map(".".join)
+SHORT_TOPICS = [".".join(words) for size in range(1, 6) for words in product("abc", repeat=size)]
+
+
+@given(st.lists(SHORT_PATTERNS, max_size=4), SHORT_PATTERNS)
+def test_covering_agrees_with_trying_every_topic(patterns, other):
+    wanted = [topic for topic in SHORT_TOPICS if matches(other, topic)]
+    is_covered = all(any(matches(each, topic) for each in patterns) for topic in wanted)
+    assert covers(patterns, other) is is_covered
 
 
 @pytest.mark.parametrize("pattern", ["", "a..b", ".a", "a.", "a*", "in#voice.x"])
