@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -25,7 +26,7 @@ from django_outbox.operations.pauses import active_pauses
 from django_outbox.times import with_zone
 
 
-class PauseCommand(OutboxCommand):
+class PauseCommand(OutboxCommand, ABC):
     """The base class of a command that acts on one topic, consumer or queue."""
 
     verb: ClassVar[str]
@@ -68,13 +69,13 @@ class PauseCommand(OutboxCommand):
             actor = Actor.of_command()
             self.run(target, replace(actor, name=options["by"] or actor.name), options)
 
+    @abstractmethod
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
-        """Pause or resume the target. Subclasses implement this method.
+        """Pause or resume the target.
 
         ``target`` has one entry, such as ``{"topic": "invoice.*"}``, or is empty if the command
         line names no target. ``by`` identifies the operator, for the audit log.
         """
-        raise NotImplementedError
 
     def listing(self) -> Iterator[str]:
         """Yield the lines that describe the active pauses."""
