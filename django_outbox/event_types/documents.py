@@ -162,6 +162,8 @@ _ANNOTATIONS = frozenset(
 )
 #: Keywords whose value maps names to schemas.
 _NAMED = frozenset({"properties", "patternProperties", "$defs", "dependentSchemas"})
+#: Keywords whose value is a list of schemas.
+_LISTED = frozenset({"allOf", "anyOf", "oneOf", "prefixItems"})
 
 Snapshot = Mapping[str, Mapping[str, Any]]
 
@@ -230,6 +232,12 @@ def _changes(old: Any, new: Any, pointer: str) -> Iterator[str]:
                 for name in sorted(set(new[keyword]) - set(old[keyword])):
                     yield f"{at}/{escape_step(name)}: added"
             yield from _named_changes(old[keyword], new[keyword], at)
+        elif keyword in _LISTED and len(old[keyword]) == len(new[keyword]):
+            for position, schema in enumerate(old[keyword]):
+                yield from _changes(schema, new[keyword][position], f"{at}/{position}")
+        elif keyword in ("const", "dependentRequired"):  # Their keys are not keywords.
+            if old[keyword] != new[keyword]:
+                yield f"{at}: changed"
         else:
             yield from _changes(old[keyword], new[keyword], at)
 

@@ -75,3 +75,23 @@ def test_a_new_entry_is_a_breaking_change_if_it_restricts_payloads(keyword, coun
     old = {keyword: {"a": {"type": "object"}}}
     new = {keyword: {**old[keyword], "b": {"type": "object"}}}
     assert len(breaking_changes({"t": {"1": old}}, {"t": {"1": new}})) == count
+
+
+def differences(old, new):
+    return breaking_changes({"t": {"1": old}}, {"t": {"1": new}})
+
+
+@pytest.mark.parametrize("keyword", ["allOf", "anyOf", "oneOf", "prefixItems"])
+def test_schemas_in_a_list_are_compared_like_any_other(keyword):
+    old = {keyword: [{"type": "null"}, {"type": "string", "description": "A name"}]}
+    reworded = {keyword: [{"type": "null"}, {"type": "string", "description": "The name"}]}
+    retyped = {keyword: [{"type": "null"}, {"type": "integer", "description": "A name"}]}
+    assert differences(old, reworded) == []
+    assert differences(old, retyped) == [f"t version 1: /{keyword}/1/type: changed"]
+    assert differences(old, {keyword: old[keyword][:1]}) == [f"t version 1: /{keyword}: changed"]
+
+
+@pytest.mark.parametrize("keyword", ["const", "dependentRequired"])
+def test_a_field_that_is_named_like_an_annotation_is_not_ignored(keyword):
+    old, new = {keyword: {"title": ["a"]}}, {keyword: {"title": ["b"]}}
+    assert differences(old, new) == [f"t version 1: /{keyword}: changed"]
