@@ -62,16 +62,26 @@ def context(
     :param consumer: The name of the consumer that is running, if any.
     :returns: A context manager that yields the new ``HandlingContext``.
     """
-    entered = HandlingContext(
-        fitted(str(correlation_id)) if correlation_id else "",
-        fitted(str(causation_id)) if causation_id else "",
-        consumer,
-    )
-    token = _current.set(entered)
-    try:
+    with InContext(str(correlation_id or ""), str(causation_id or ""), consumer) as entered:
         yield entered
-    finally:
-        _current.reset(token)
+
+
+class InContext:
+    """The context manager behind ``context()``. Workers use it directly, because that is faster."""
+
+    __slots__ = ("_entered", "_token")
+
+    def __init__(self, correlation_id: str, causation_id: str, consumer: str) -> None:
+        cause = fitted(causation_id)
+        correlation = cause if correlation_id is causation_id else fitted(correlation_id)
+        self._entered = HandlingContext(correlation, cause, consumer)
+
+    def __enter__(self) -> HandlingContext:
+        self._token = _current.set(self._entered)
+        return self._entered
+
+    def __exit__(self, *_: object) -> None:
+        _current.reset(self._token)
 
 
 def fitted(text: str, characters: int = LONGEST_ID) -> str:

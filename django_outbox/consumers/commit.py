@@ -24,18 +24,23 @@ Hook: TypeAlias = Callable[[Sequence[Message], str], object]
 _hook: ContextVar[tuple[str, Hook] | None] = ContextVar("django_outbox_commit_hook", default=None)
 
 
-@contextmanager
-def before_commit(consumer: str, hook: Hook) -> Iterator[None]:
-    """Within the block, call ``hook`` just before each transaction of this consumer commits.
+class BeforeCommit:
+    """A context manager that calls ``hook`` just before each transaction of this consumer commits.
 
     ``hook`` receives the transaction's messages and its database alias. If it raises, the
     transaction is rolled back.
     """
-    token = _hook.set((consumer, hook))
-    try:
-        yield
-    finally:
-        _hook.reset(token)
+
+    __slots__ = ("_token", "_value")
+
+    def __init__(self, consumer: str, hook: Hook) -> None:
+        self._value = consumer, hook
+
+    def __enter__(self) -> None:
+        self._token = _hook.set(self._value)
+
+    def __exit__(self, *_: object) -> None:
+        _hook.reset(self._token)
 
 
 @contextmanager

@@ -8,8 +8,8 @@ message is recorded after the handler has returned.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial, reduce
@@ -34,7 +34,7 @@ from django_outbox.consumers.registry import (
     consumer_named,
     is_registered,
 )
-from django_outbox.context import HandlingContext, context, fitted
+from django_outbox.context import HandlingContext, InContext, fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import is_locked_file, is_write_conflict, lost_connection
 from django_outbox.encryption.exceptions import (
@@ -73,6 +73,7 @@ from django_outbox.tenants import (
 #: The lengths of the inbox's text columns. A message with a longer value is refused, because the
 #: value could not be stored in full.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
+_SMALLEST_BOUND = min(_BOUNDS.values())
 
 
 def process_once(
@@ -121,23 +122,32 @@ def process(declared: Consumer, message: Message) -> Processed:
     ``declared`` is the consumer. The message must come from ``Message.identified()``, and its
     tenant must be active.
     """
-    row = inbox_row(message)
     if declared.keeps_inbox:
+        inbox_row(message)  # Refuse a message that the handler could not record.
         returned = declared.handler(message)
         return returned if isinstance(returned, Processed) else Processed.HANDLED
     if declared.mode is Mode.SEEN:
-        return _process_seen(declared, message, row)
-    database = database_for(inbox_alias(declared))
+        return _process_seen(declared, message, inbox_row(message))
+    return apply_once(declared, message, partial(handle, declared, message))
+
+
+def apply_once(declared: Consumer, message: Message, effect: Callable[[], object]) -> Processed:
+    """Call ``effect`` in the transaction that records the message in the consumer's inbox.
+
+    It is not called if the message is a duplicate or is stale. The consumer's own handler is not used.
+    """
+    row = inbox_row(message)
+    database, name = database_for(inbox_alias(declared)), inbox_name(declared)
     database.notice_lost_client()
-    if processed_unbound(database.alias, inbox_name(declared), [message]):
+    if message.unbound_id and processed_unbound(database.alias, name, [message]):
         return Processed.DUPLICATE
     run = partial(_process_in_transaction, declared, message, row, database)
     try:
-        return database.retrying(run)
+        return database.retrying(partial(run, effect))
     except Exception as error:
         if not is_about_erased(error):
             raise
-    return database.retrying(partial(run, is_erased=True))
+    return database.retrying(partial(run, None))
 
 
 def _process_in_transaction(
@@ -145,9 +155,9 @@ def _process_in_transaction(
     message: Message,
     row: Mapping[str, object],
     database: Database,
-    *,
-    is_erased: bool = False,
+    effect: Callable[[], object] | None,
 ) -> Processed:
+    """Record the message and call ``effect``, which is None if the message is about an erased person."""
     has_returned = False
     try:
         with effect_transaction(database, declared.name, [message]):
@@ -158,12 +168,12 @@ def _process_in_transaction(
                     is_fresh = advance(database.alias, inbox_name(declared), message)
                 if not is_fresh:
                     return Processed.STALE
-            if is_erased:
+            if effect is None:
                 return Processed.ERASED
-            effect = database.begin_effect()
-            handle(declared, message)
+            savepoint = database.begin_effect()
+            effect()
             has_returned = True
-            database.refuse_undone(effect)
+            database.refuse_undone(savepoint)
     except Exception as error:
         # call() has not counted this lost connection, because it was only detected at the commit or
         # the handler caught the error.
@@ -180,7 +190,7 @@ def handle(declared: Consumer, message: Message) -> None:
     the payload do not affect other handlers. No exception is caught here.
     """
     message = read_message(message, open_sealed=declared.open).unread()
-    with handling(declared.name, message):
+    with caused_by(declared.name, message):
         call(declared, [message] if declared.batch else message, [message])
 
 
@@ -197,7 +207,8 @@ def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> N
         raise
 
 
-def handling(consumer: str, message: Message) -> AbstractContextManager[HandlingContext]:
+@contextmanager
+def handling(consumer: str, message: Message) -> Iterator[HandlingContext]:
     """Return a context manager that marks the message as the cause of events enqueued inside it.
 
     These events inherit the message's ``correlation_id``, and their ``causation_id`` is the
@@ -208,12 +219,14 @@ def handling(consumer: str, message: Message) -> AbstractContextManager[Handling
     :param message: The message that is being handled.
     :returns: A context manager that yields the ``HandlingContext``.
     """
+    with caused_by(consumer, message) as entered:
+        yield entered
+
+
+def caused_by(consumer: str, message: Message) -> InContext:
+    """Do the same as ``handling()``, but faster. The result cannot be used as a decorator."""
     event_id = message.canonical_event_id
-    return context(
-        correlation_id=message.correlation_id or event_id,
-        causation_id=event_id,
-        consumer=consumer,
-    )
+    return InContext(message.correlation_id or event_id, event_id, consumer)
 
 
 def inbox_alias(declared: Consumer) -> str:
@@ -240,9 +253,10 @@ def inbox_row(message: Message) -> Mapping[str, object]:
         raise MalformedMessage(
             "message id", "is the nil UUID, which cannot be used to detect duplicates"
         )
-    for name, bound in _BOUNDS.items():
-        if len(getattr(message, name)) > bound:
-            raise MalformedMessage(name, f"is longer than {bound} characters")
+    if len(message.topic + message.aggregate_type + message.aggregate_id) > _SMALLEST_BOUND:
+        for name, bound in _BOUNDS.items():
+            if len(getattr(message, name)) > bound:
+                raise MalformedMessage(name, f"is longer than {bound} characters")
     return {
         "message_id": message.id,
         "topic": message.topic,

@@ -96,6 +96,13 @@ class Consumer:
 
     The handler can then return a ``Processed``, for example to report a duplicate.
     """
+    prepare: Callable[[Message], object] | None = field(default=None, repr=False)
+    """A function that the database transport calls for each claimed message before it handles any.
+
+    The built-in consumer that runs Django tasks decodes its messages there, because doing the same
+    work for many messages in a row is several times faster than doing it between transactions. The
+    function must not raise or use the database.
+    """
     event_classes: tuple[type[Any], ...] = ()
     """The event classes that the consumer subscribes to, or nothing if it subscribes to topics.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib import import_module
 
 from django.apps import apps
@@ -83,6 +83,7 @@ def serving(alias: str) -> AbstractContextManager[object]:
     return hook.activate(_owner(hook, alias))
 
 
+@cache
 def _outbox_model() -> type[Model]:
     return apps.get_model("django_outbox", "OutboxMessage")
 

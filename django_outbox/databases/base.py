@@ -688,12 +688,11 @@ class Database(ABC):
         and the last error is raised. If the caller has a transaction open, ``work`` runs only once,
         because the caller's earlier statements cannot be repeated here.
         """
-        attempts = 1 if self.is_in_transaction else TRANSACTION_ATTEMPTS
-        for attempt in range(1, attempts):
+        for attempt in range(1, TRANSACTION_ATTEMPTS):
             try:
                 return work()
             except DatabaseError as error:
-                if not is_retryable(error):
+                if not is_retryable(error) or self.is_in_transaction:
                     raise
                 sleep(random.uniform(0, 0.01 * 2**attempt))  # noqa: S311 - spreads load, hides nothing
         return work()

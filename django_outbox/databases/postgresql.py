@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, lru_cache, partial
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from uuid import UUID
 from weakref import WeakSet
 
@@ -49,6 +49,7 @@ from django_outbox.databases.errors import is_lock_timeout, is_serialization_fai
 from django_outbox.databases.listening import CLAIM_LOCK, PostgreSQLListener, lock_key
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
+from django_outbox.databases.without_cursor import Param, first_column
 from django_outbox.routing import Kind
 
 if TYPE_CHECKING:
@@ -137,12 +138,17 @@ ON CONFLICT DO NOTHING
 RETURNING message_id, id, available_at::text, created_at::text
 """
 
+# Runs after _SET_LOCK_TIMEOUT, and resets the timeout when the last row has been inserted.
 _INSERT_PROCESSED = """
-INSERT INTO {table} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
-SELECT %s, new.*
-FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::text[], %s::bigint[]) AS new
-ON CONFLICT (consumer, message_id) DO NOTHING
-RETURNING message_id
+WITH inserted AS (
+    INSERT INTO {table} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
+    SELECT %s, new.*
+    FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::text[], %s::bigint[]) AS new
+    ON CONFLICT (consumer, message_id) DO NOTHING
+    RETURNING message_id
+)
+SELECT ids, {wait_as_before}
+FROM (SELECT coalesce(string_agg(message_id::text, ' '), '') AS ids FROM inserted) AS finished
 """
 # Inserting a single row is the inbox's most common operation. Arrays would double its cost, and so
 # would separate statements that set and reset the lock timeout. The timeout is therefore set in
@@ -163,9 +169,9 @@ _RESET_LOCK_TIMEOUT = (
 )
 
 
-@lru_cache(maxsize=16)
-def _insert_one_processed_sql(table: str, max_wait: float) -> str:
-    return _INSERT_ONE_PROCESSED.format(
+@lru_cache(maxsize=32)
+def _inbox_sql(template: str, table: str, max_wait: float) -> str:
+    return template.format(
         table=table,
         wait_briefly=_SET_LOCK_TIMEOUT.format(max_wait=round(max_wait * 1000)),
         wait_as_before=_RESET_LOCK_TIMEOUT,
@@ -339,6 +345,11 @@ _READ_IN_ORDER = (
 )
 
 
+def _transaction_status(driver: Any) -> int:
+    # Both drivers have ``info``, but psycopg 3 builds that object anew for every access.
+    return int((getattr(driver, "pgconn", None) or driver.info).transaction_status)
+
+
 class PostgreSQL(Database):
     """The operations for PostgreSQL 14 and later, the versions that Django 5.2 supports."""
 
@@ -361,7 +372,7 @@ class PostgreSQL(Database):
 
     @property
     def connection(self) -> DatabaseWrapper:
-        return cast("DatabaseWrapper", connections[self.alias])
+        return connections[self.alias]  # type: ignore[return-value]
 
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         """Return the database's current time, followed by the result of each query.
@@ -469,9 +480,10 @@ class PostgreSQL(Database):
     def _insert_new(
         self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
-        unseen = self._has_snapshot_isolation
+        connection = self.connection
+        unseen = compat.is_repeatable_read(connection)
         if len(rows) == 1 and not unseen:
-            return self._insert_one_processed(consumer, max_wait, processed_row(rows[0]))
+            return self._insert_one_processed(connection, consumer, max_wait, rows[0])
         insert = partial(self._insert_processed, consumer, max_wait)
         parts: list[set[UUID]] = []
         for chunk in chunks(rows):
@@ -481,30 +493,37 @@ class PostgreSQL(Database):
     def _insert_processed(
         self, consumer: str, max_wait: float, rows: Sequence[Mapping[str, object]]
     ) -> set[UUID]:
-        values = [processed_row(row) for row in rows]
-        if len(values) == 1:
-            return self._insert_one_processed(consumer, max_wait, values[0])
-        sql = _INSERT_PROCESSED.format(table=self.inbox_table)
-        ids, *texts, sequences = zip(*values, strict=True)
-        arrays = (plain_array(ids), *map(text_array, texts), plain_array(sequences))
-        with self.lock_timeout(max_wait), self.connection.cursor() as cursor:
-            cursor.execute(sql, (consumer, *arrays))
-            return {message_id for (message_id,) in cursor.fetchall()}
+        connection = self.connection
+        if len(rows) == 1:
+            return self._insert_one_processed(connection, consumer, max_wait, rows[0])
+        templates = ("SELECT {wait_briefly}", _INSERT_PROCESSED)
+        statements = [_inbox_sql(each, self.inbox_table, max_wait) for each in templates]
+        ids, *texts, sequences = zip(*map(processed_row, rows), strict=True)
+        digits = [each.hex for each in ids]
+        by_digits = dict(zip(digits, ids, strict=True))
+        arrays = (plain_array(digits), *map(text_array, texts), plain_array(sequences))
+        params = (consumer, *arrays)
+        if self._prepares_inbox(connection):
+            [inserted] = self._insert_prepared(connection, statements, params)
+        else:
+            with connection.cursor() as cursor:
+                [(inserted, _)] = run_together(cursor, statements, params)
+        return {by_digits[each] for each in inserted.replace("-", "").split()}
 
     def _insert_one_processed(
-        self, consumer: str, max_wait: float, values: tuple[UUID, str, str, str, int | None]
+        self, connection: DatabaseWrapper, consumer: str, max_wait: float, row: Mapping[str, object]
     ) -> set[UUID]:
-        sql = _insert_one_processed_sql(self.inbox_table, max_wait)
-        params, connection = (consumer, str(values[0]), *values[1:]), self.connection
-        if connection in self._preparing_inbox and not compat.in_nested_block(connection):
-            return {values[0]} if self._insert_prepared(sql, params) else set()
+        values = processed_row(row)
+        sql = _inbox_sql(_INSERT_ONE_PROCESSED, self.inbox_table, max_wait)
+        params = (consumer, values[0].hex, *values[1:])
+        if self._prepares_inbox(connection):
+            return {values[0]} if self._insert_prepared(connection, [sql], params) else set()
         with connection.cursor() as cursor:
             cursor.execute(sql, params)
             if cursor.rowcount == 1:
                 return {values[0]}
-            if compat.in_nested_block(
-                self.connection
-            ):  # The caller's transaction continues, so restore its timeout.
+            # The caller's transaction continues, so restore its timeout.
+            if compat.in_nested_block(connection):
                 cursor.execute(f"SELECT {_RESET_LOCK_TIMEOUT}")
             return set()
 
@@ -514,17 +533,20 @@ class PostgreSQL(Database):
         else:
             self._preparing_inbox.discard(self.connection)
 
-    def _insert_prepared(self, sql: str, params: Sequence[Any]) -> bool:
-        connection = self.connection
+    def _prepares_inbox(self, connection: DatabaseWrapper) -> bool:
+        return connection in self._preparing_inbox and not compat.in_nested_block(connection)
+
+    def _insert_prepared(
+        self, connection: DatabaseWrapper, statements: Sequence[str], params: Sequence[Param]
+    ) -> list[str]:
         try:
-            with connection.cursor() as cursor:
-                rows = run_together(cursor, self._as_prepared([sql]), params)
+            found = first_column(connection, self._as_prepared(statements, connection), params)
         except DatabaseError as error:
             if is_void_plan(error) and self._disable_prepared():
                 raise MessageInProgress from error  # The message is postponed, without an attempt.
             raise
         self._prepared.mark_prepared(connection.connection)
-        return bool(rows)
+        return found
 
     @contextmanager
     def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
@@ -550,7 +572,7 @@ class PostgreSQL(Database):
         connection = self.connection
         return bool(
             compat.will_roll_back(connection)
-            or connection.connection.info.transaction_status == _IN_ERROR
+            or _transaction_status(connection.connection) == _IN_ERROR
         )
 
     @property
@@ -617,9 +639,8 @@ class PostgreSQL(Database):
                 return run_together(cursor, [*self._isolation(), *statements], params)
         try:
             with self._transaction_for(1) as cursor:
-                rows = run_together(
-                    cursor, [*self._isolation(), *self._as_prepared(statements)], params
-                )
+                commands = self._as_prepared(statements, self.connection)
+                rows = run_together(cursor, [*self._isolation(), *commands], params)
         except DatabaseError as error:
             if is_void_plan(error) and self._disable_prepared():
                 return self._run_prepared(statements, params)
@@ -672,7 +693,7 @@ class PostgreSQL(Database):
                 cursor.execute(f"SELECT {max_wait}, {self._claim_lock}")
             yield cursor
 
-    def _as_prepared(self, statements: Sequence[str]) -> Sequence[str]:
+    def _as_prepared(self, statements: Sequence[str], connection: DatabaseWrapper) -> Sequence[str]:
         """Return the PREPARE and EXECUTE commands that run the statements as prepared statements.
 
         Return the statements unchanged if they cannot be prepared, for example behind a connection
@@ -680,8 +701,8 @@ class PostgreSQL(Database):
         """
         if not self._uses_prepared:
             return statements
-        driver = self.connection.connection
-        if self._prepared.is_new(driver) and not leads_to_server(self.connection):
+        driver = connection.connection
+        if self._prepared.is_new(driver) and not leads_to_server(connection):
             self._prepared.give_up(driver)
         return self._prepared.commands(driver, statements)
 

@@ -63,7 +63,7 @@ class PreparedStatements:
         of them have succeeded. After ``give_up()`` for this connection, the statements are returned
         unchanged.
         """
-        session = self._sessions.setdefault(connection, _Session())
+        session = self._session(connection)
         if session.is_given_up:
             return list(statements)
         if session.new:  # The last commands failed, so it is unknown which were prepared.
@@ -82,9 +82,12 @@ class PreparedStatements:
 
         Return False if preparing had already been stopped, and True otherwise.
         """
-        session = self._sessions.setdefault(connection, _Session())
+        session = self._session(connection)
         was_preparing, session.is_given_up = not session.is_given_up, True
         return was_preparing
+
+    def _session(self, connection: Any) -> _Session:
+        return self._sessions.get(connection) or self._sessions.setdefault(connection, _Session())
 
 
 class _Session:

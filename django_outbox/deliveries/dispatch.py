@@ -28,7 +28,7 @@ from django_outbox.pauses.state import INTERVAL, PauseWatch
 #: The name of the consumer that runs Django tasks.
 TASK_CONSUMER: Final = "django-tasks"
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
-SLICE: Final = 0.1
+SLICE: Final = 0.2
 #: The most deliveries in one claim, unless the consumer takes larger batches.
 MOST_ROWS: Final = 200
 #: A claim takes at most this many times the number of deliveries that the consumer has handled so
@@ -62,7 +62,7 @@ class Pace:
 
     @property
     def rows(self) -> int:
-        """Return how many deliveries to claim at once, so that handling them takes about 0.1
+        """Return how many deliveries to claim at once, so that handling them takes about ``SLICE``
         seconds.
 
         This applies to consumers without ``batch``. The result is at least 1.
@@ -112,6 +112,12 @@ class Dispatcher:
         self.is_draining = False
         """Whether the workers will stop as soon as no delivery is due, instead of waiting for more.
         """
+        self.starts_batches = True
+        """Whether the claim of a batch may also mark its deliveries as started.
+
+        That is right only if the handler is called at once, and not if a thread may have to wait
+        for another thread's handler first.
+        """
         self._postponed: dict[int, float] = {}
         """The monotonic time at which each delivery was first postponed, by id, while
         ``is_draining`` is set.
@@ -137,6 +143,10 @@ class Dispatcher:
 
         The queue that has waited longest is served first.
         """
+        self._backlog: Lane | None = None
+        """Where the last claim came from, if it was a full batch and no other work was due."""
+        self._surveyed = 0.0
+        """The monotonic time at which the database was last asked which consumers have work."""
         self._look_at = 0.0
         """The monotonic time at which to query for due deliveries again, unless a wake-up comes
         earlier.
@@ -250,15 +260,19 @@ class Dispatcher:
         self._look_at = 0.0  # It stays so if a statement fails or a claim succeeds.
         paused = self.pauses.current()
         names = [name for name in names if name not in paused.consumers]
+        if claim := self._continue_backlog(limit, names):
+            return claim
         is_moving = self._gate.restore()
+        self._surveyed = monotonic()
         survey = self.store.survey(DestinationKind.CONSUMER, names)
         has_more = False
         if survey.to_unblock:
             has_more = any([self.store.unblock(each) for each in survey.to_unblock])  # noqa: C419 - all must run
             survey = self.store.survey(DestinationKind.CONSUMER, names)
         lanes = [each for each in survey.lanes if self._serves(each)]
-        for lane in self._in_turn([each for each in lanes if each.due_in <= 0]):
-            if claim := self._claim_from(lane, limit):
+        due = [each for each in lanes if each.due_in <= 0]
+        for lane in self._in_turn(due):
+            if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
                 self._interval = self._shortest
                 return claim
             is_moving |= self._gate.has_parked
@@ -270,6 +284,17 @@ class Dispatcher:
             seconds = min(seconds, INTERVAL)
         self._look_at = monotonic() + seconds
         return None
+
+    def _continue_backlog(self, limit: int, names: Sequence[str]) -> Claim | None:
+        """Claim another batch for the consumer whose last batch was full, without looking for other
+        work.
+
+        This is done for no longer than one claim of a consumer without batches is meant to last.
+        """
+        lane, self._backlog = self._backlog, None
+        if lane is None or lane.name not in names or monotonic() > self._surveyed + SLICE:
+            return None
+        return self._claim_from(lane, limit, is_only=True)
 
     def _seconds_to_wait(self, lanes: Sequence[Lane]) -> float:
         interval, self._interval = self._interval, min(2 * self._interval, self._longest)
@@ -305,16 +330,22 @@ class Dispatcher:
             ),
         )
 
-    def _claim_from(self, lane: Lane, limit: int) -> Claim | None:
+    def _claim_from(self, lane: Lane, limit: int, *, is_only: bool) -> Claim | None:
+        """Claim deliveries of this lane. ``is_only`` says that no other lane has any that are due."""
         consumer, began = self.consumers[lane.name], monotonic()
         rows, size = (
             min(consumer.batch or self.paces[lane.name].rows, limit),
             self._settings.batch_bytes,
         )
         lease = Lease.new(self._settings.lease, self._name)
-        claimed = self._gate.admit(lane, self.store.claim(lane, rows, size, lease))
+        # While a topic is paused, some of the claimed deliveries may have to be given back.
+        is_batch = consumer.batch and self.starts_batches and self.pauses.paused.topics.is_nothing
+        claim = self.store.claim_batch if is_batch else self.store.claim
+        claimed = self._gate.admit(lane, claim(lane, rows, size, lease))
         if not claimed:
             return None
+        if is_batch and is_only and len(claimed) == rows:
+            self._backlog = lane
         self._served[lane.destination_id, lane.queue] = began
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += SLICE / 100

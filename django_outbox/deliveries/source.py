@@ -81,7 +81,7 @@ def running_delivery(message: Message) -> ClaimedDelivery | None:
     """
     running = _running.get()
     own = running and running.delivery.message
-    return running.delivery if running and own and own.id == message.id else None
+    return running.delivery if running and own and own.id.int == message.id.int else None
 
 
 def write_with_settle(statement: Statement) -> None:
@@ -90,8 +90,7 @@ def write_with_settle(statement: Statement) -> None:
     That transaction must be in the outbox's database. A second call replaces the statement. Raise
     ``RuntimeError`` unless this thread is handling a single delivery of the database transport.
 
-    On PostgreSQL, the statement normally shares a round trip with the one that marks the delivery
-    as done.
+    On PostgreSQL, it normally becomes part of the statement that marks the delivery as done.
     """
     running = _running.get()
     if running is None:
@@ -132,6 +131,8 @@ class DatabaseSource(Source):
         self._dispatcher, self._store = dispatcher, dispatcher.store
         self._database = dispatcher.store.database
         self._skipping, self._turns = skipping, turns
+        if turns:
+            dispatcher.starts_batches = False
         self.name = f"the database {self._database.alias!r}"
         settings = outbox_settings()
         self._lease = settings.lease.total_seconds()
@@ -190,7 +191,10 @@ class DatabaseSource(Source):
                 return []
             self._settles_with_effect = self._store.can_settle_with_effect
         self._database.prepare_inbox(is_on=True)
-        held = [_Held(each) for each in claim.deliveries]
+        held = [
+            _Held(each, _State.STARTED, needs_undo=True) if each.is_started else _Held(each)
+            for each in claim.deliveries
+        ]
         with self._lock:
             self._claim, self._held, self._extended = claim, dict.fromkeys(held), claim.began
         self._has_worked = True
@@ -218,7 +222,10 @@ class DatabaseSource(Source):
         """
         if item.message is None:
             raise MalformedMessage("message", "is no longer in the outbox")
-        return item.message.identified()
+        message = item.message.identified()
+        if self._claim and (prepare := self._claim.consumer.prepare):
+            item.handle.delivery.prepared = prepare(message)
+        return message
 
     def is_lost(self, item: Incoming) -> bool:
         """Return whether the delivery was released, cancelled or taken over by another worker."""
@@ -236,9 +243,9 @@ class DatabaseSource(Source):
     def start(self, items: Sequence[Incoming]) -> None:
         """Mark the deliveries as started and commit, so that a crash in the handler can be detected.
 
-        No write is needed if the previous handler's transaction has already marked the delivery. If
-        a delivery cannot be started, for example because it was cancelled, ``is_lost()`` returns
-        True for it afterwards.
+        No write is needed for deliveries that their claim or the previous handler's transaction has
+        already marked. If a delivery cannot be started, for example because it was cancelled,
+        ``is_lost()`` returns True for it afterwards.
         """
         held: list[_Held] = [each.handle for each in items]
         if self._turns:
@@ -256,7 +263,8 @@ class DatabaseSource(Source):
             for each in new:
                 each.state, each.needs_undo = _State.STARTING, True
         is_counted = True
-        if self._turns and claim and any(each.state is not _State.LOST for each in held):
+        remaining = [each for each in held if each.state is not _State.LOST]
+        if self._turns and claim and remaining:
             # A crash in the last attempt counts only if no other handler could have caused it.
             is_last = items[0].failures + 1 >= retry_policy(claim.consumer).max_attempts
             is_counted = not is_last or items[0].crashed
@@ -266,7 +274,9 @@ class DatabaseSource(Source):
         if new:
             with self._errors_as_outages():
                 deliveries = [each.delivery for each in new]
-                started = self._store.start_unlocked(deliveries, is_counted=is_counted)
+                started = self._store.start_unlocked(
+                    deliveries, is_counted=is_counted and len(remaining) == 1
+                )
             with self._lock:
                 self._lose([each for each in new if each.delivery.id not in started])
         self._called = now
@@ -302,7 +312,7 @@ class DatabaseSource(Source):
         # A nested transaction is that of a test, which never commits.
         if not self._settles_with_effect or compat.in_nested_block(connection):
             if result:
-                self._store.execute(result)
+                self._store.execute(result, held[0].delivery)
             return True
         # An on_commit callback of the handler could kill the process, and the next delivery would be blamed.
         following = self._take_following() if compat.commit_callbacks(connection) <= 1 else None
@@ -310,7 +320,7 @@ class DatabaseSource(Source):
             is_held, is_started = self._store.finish(
                 [each.delivery for each in held],
                 following.delivery if following else None,
-                after=result,
+                result=result,
             )
         except DatabaseError as error:
             if is_void_plan(error):
@@ -372,6 +382,7 @@ class DatabaseSource(Source):
         if failures == delivery.failures:
             delay = self._dispatcher.postponement(delivery, delay)
         with self._errors_as_outages():
+            self._undo_unused_start(item.handle)
             self._store.retry(delivery, delay, failures, _last_error(item, item.reason), item.cause)
         self._settled(item.handle, blocks=True)
 
@@ -382,8 +393,16 @@ class DatabaseSource(Source):
         attempts = delivery.failures + (held.was_called or not delivery.was_interrupted)
         error = _last_error(item, reason)
         with self._errors_as_outages():
+            self._undo_unused_start(held)
             is_held = self._store.end(delivery, DeliveryStatus.DEAD, attempts, error, item.cause)
         self._settled(held, blocks=delivery.blocks_when_dead or not is_held)
+
+    def _undo_unused_start(self, held: _Held) -> None:
+        """Remove the started mark if no handler was called, so that the delivery can still be
+        cancelled.
+        """
+        if held.needs_undo and not held.was_called:
+            self._store.undo_start(held.delivery)
 
     def release(self, items: Sequence[Incoming]) -> None:
         """Give the deliveries back without counting an attempt."""

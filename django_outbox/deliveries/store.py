@@ -51,7 +51,13 @@ class NewDelivery(NamedTuple):
 
 
 class Statement(NamedTuple):
-    """A SQL statement and its parameters, such as the one that stores a Django task's result."""
+    """A SQL statement that stores the result of one delivery, such as a Django task's, and its
+    parameters.
+
+    ``FROM_DELIVERY`` in the SQL is replaced with a FROM clause that reads the delivery's row under
+    the name ``delivery``. The statement may use its ``message_id``, ``started_at`` and
+    ``last_attempted_at``.
+    """
 
     sql: str
     params: Sequence[Any]
@@ -70,6 +76,8 @@ class Lane(NamedTuple):
     due_in: float
     """The seconds until the group's first delivery is due. Zero or less means that it is due now.
     """
+    due_since: str = "-infinity"
+    """On PostgreSQL, the due time of that delivery, as text."""
 
 
 class Survey(NamedTuple):
@@ -87,7 +95,7 @@ class Survey(NamedTuple):
     """
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)  # A frozen class is three times slower to create.
 class ClaimedDelivery:
     """A delivery that a worker or a relay has leased, together with its message."""
 
@@ -105,6 +113,10 @@ class ClaimedDelivery:
     has_successor: bool
     message: Message | None = field(repr=False)
     """The message to deliver, or None if it is no longer in the outbox."""
+    is_started: bool = False
+    """Whether the claim has also marked the delivery as started."""
+    prepared: Any = field(default=None, repr=False)
+    """The result of ``Consumer.prepare`` for the message, until the handler takes it."""
 
 
 #: The maximum number of finished deliveries that one ``unblock()`` transaction processes.
@@ -114,6 +126,8 @@ UNBLOCK_ROWS: Final = 1000
 _LONGEST_DELAY: Final = timedelta(days=36_500)
 #: A placeholder in SQL templates, which is replaced with the condition that selects rows by id.
 IDS: Final = "<ids>"
+#: A placeholder for the FROM clause of a ``Statement``.
+FROM_DELIVERY: Final = "<from delivery>"
 
 FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 #: The SQL assignments that lease a delivery. A row that is still marked as running was left by a
@@ -140,7 +154,8 @@ WHERE next_id IS NOT NULL AND pending_id IS NULL AND (dead_id IS NULL OR dead_id
 """
 CLAIMED: Final = """
 anchor.id, anchor.destination_id, anchor.attempts, anchor.ordering_key, anchor.blocks_when_dead,
-anchor.was_interrupted, anchor.started_at IS NOT NULL, {age}, {first_blocked} IS NOT NULL
+anchor.was_interrupted, {was_attempted}, {age},
+anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_running
 """
 START: Final = """
 UPDATE {table} {primary} SET is_running = TRUE, attempts = coalesce(%s, attempts),
@@ -197,7 +212,7 @@ SELECT * FROM (
 ) AS lane
 """
 DUE: Final = f"""
-SELECT id, size, available_at FROM {{table}} {{due_index}}
+SELECT id, size, is_running OR was_interrupted AS is_suspect FROM {{table}} {{due_index}}
 WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s
     AND available_at <= {{now}} AND {FREE}
 ORDER BY available_at, id LIMIT {{rows}} {{skip_locked}}
@@ -364,6 +379,18 @@ class DeliveryStore(ABC):
 
         return self.database.retrying(claim)
 
+    def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
+        """Claim deliveries like ``claim()``, for a handler that will receive them all at once.
+
+        If that saves time on this database, the deliveries are also marked as started, which their
+        ``is_started`` shows. They are never marked if there is only one, or if any of them was
+        interrupted by a crash, because such deliveries run alone and have their attempt counted.
+
+        ``lane`` must come from a recent survey. Deliveries that were due before the first one that
+        the survey found may be left for later.
+        """
+        return self.claim(lane, rows, size, lease)
+
     def claim_successors(
         self, lane: Lane, heads: Sequence[ClaimedDelivery], rows: int, size: int, lease: Lease
     ) -> list[ClaimedDelivery]:
@@ -432,28 +459,29 @@ class DeliveryStore(ABC):
         deliveries: Sequence[ClaimedDelivery],
         then_start: ClaimedDelivery | None = None,
         *,
-        after: Statement | None = None,
+        result: Statement | None = None,
     ) -> tuple[bool, bool]:
         """Mark the deliveries as done, in the caller's transaction if one is open.
 
         ``then_start`` is a further delivery to mark as started at the same time, which saves a
-        commit. ``after`` is a SQL statement to run before both changes.
+        commit. ``result`` is a statement that stores the outcome of a single delivery.
 
         Return two flags: whether all ``deliveries`` still had their lease, and whether
         ``then_start`` was started. If the first is False, the caller must roll the transaction
         back.
         """
-        if after:
-            self.execute(after)
+        if result:
+            self.execute(result, deliveries[0])
         is_held = self._change(FINISH, deliveries, attempt_of(deliveries)) == len(deliveries)
         if not is_held or then_start is None:
             return is_held, False
         return True, bool(self.start_unlocked([then_start]))
 
-    def execute(self, statement: Statement) -> None:
-        """Run a SQL statement immediately, on this thread's connection."""
+    def execute(self, statement: Statement, delivery: ClaimedDelivery) -> None:
+        """Run a statement about the delivery immediately, on this thread's connection."""
+        source = f"FROM {self._words['table']} AS delivery WHERE id = {delivery.id}"
         with self.database.connection.cursor() as cursor:
-            cursor.execute(*statement)
+            cursor.execute(statement.sql.replace(FROM_DELIVERY, source), statement.params)
 
     def retry(
         self,
@@ -616,6 +644,7 @@ class DeliveryStore(ABC):
             "until_not_before": self._seconds_until("not_before"),
             "until_available": self._seconds_until("available_at"),
             "age": f"-{self._seconds_until('anchor.created_at')}",
+            "was_attempted": "anchor.started_at IS NOT NULL",
             "is_blocked": self._has_status("blocked"),
             "still_blocked": "status = 'blocked'",
             "of_destination": "destination_id = %s",
@@ -671,7 +700,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
     """
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
-    found = [(row[0], row[2] + 1, 0, None, "", *row[9:]) for row in by_id.values() if row[9]]
+    found = [(row[0], row[2] + 1, 0, None, "", *row[10:]) for row in by_id.values() if row[10]]
     messages = {each.row_id: each.message for each in claimed_rows(found)}
     return [
         ClaimedDelivery(
@@ -686,6 +715,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             age=float(row[7]),
             has_successor=bool(row[8]),
             message=messages.get(row_id),
+            is_started=bool(row[9]),
         )
         for row_id, row in sorted(by_id.items())
     ]

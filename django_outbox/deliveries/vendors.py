@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.conf import outbox_settings
@@ -19,11 +20,13 @@ from django_outbox.databases.connecting import leads_to_server
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.listening import PostgreSQLListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
+from django_outbox.databases.without_cursor import first_column
 from django_outbox.deliveries.store import (
     CLAIMED,
     DUE,
     FINISH,
     FREE,
+    FROM_DELIVERY,
     IDS,
     LOCK_DESTINATIONS,
     NEXT,
@@ -164,28 +167,38 @@ WITH RECURSIVE destination AS MATERIALIZED (
     _FIRST_AFTER.replace("<after>", "(queue, niceness) > (previous.queue, previous.niceness)")
 }
 )
-SELECT id, name, queue, niceness, date_part('epoch', greatest(available_at, not_before) - {{now}}) FROM lane
+SELECT id, name, queue, niceness, date_part('epoch', greatest(available_at, not_before) - {{now}}),
+    to_json(available_at) #>> '{{{{}}}}'
+FROM lane
 UNION ALL
-SELECT id, name, NULL, NULL, NULL FROM destination WHERE (
+SELECT id, name, NULL, NULL, NULL, NULL FROM destination WHERE (
     SELECT id FROM {{table}} WHERE may_unblock AND destination_id BETWEEN destination.id AND destination.id
     ORDER BY destination_id, id LIMIT 1
 ) IS NOT NULL
 """
 _CLAIM: Final = f"""
-WITH due AS MATERIALIZED ({DUE}), anchor AS (
-    UPDATE {{table}} SET {TAKE}
-    WHERE id = ANY(ARRAY(
-        SELECT id FROM (
-            SELECT id, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) AS running FROM due
-        ) AS summed
-        WHERE running <= %s OR running = size
-    ))
-    RETURNING *
+WITH due AS MATERIALIZED ({DUE}), taken AS MATERIALIZED (
+    SELECT id, is_suspect FROM (
+        SELECT *, sum(size) OVER (ROWS UNBOUNDED PRECEDING) AS running FROM due
+    ) AS summed
+    WHERE running <= %s OR running = size
+), anchor AS (
+    UPDATE {{table}} SET {TAKE} WHERE id = ANY(ARRAY(SELECT id FROM taken)) RETURNING *
 )
 SELECT {CLAIMED}, message.* FROM anchor LEFT JOIN LATERAL (
     SELECT {{message_columns}} FROM {{outbox}} AS message WHERE message_id = anchor.message_id LIMIT 1
 ) AS message ON TRUE
 """
+_STARTS: Final = "(SELECT count(*) > 1 AND NOT bool_or(is_suspect) FROM taken)"
+# The lower bound skips the index entries of finished deliveries, which remain until a vacuum.
+_CLAIM_BATCH: Final = _CLAIM.replace(
+    "available_at <=", "available_at >= %s AND available_at <="
+).replace(
+    "is_running = FALSE",
+    f"""is_running = {_STARTS},
+    started_at = coalesce(started_at, CASE WHEN {_STARTS} THEN {{now}} END),
+    last_attempted_at = CASE WHEN {_STARTS} THEN {{now}} ELSE last_attempted_at END""",
+)
 _INSERT: Final = """
 INSERT INTO {table} ({new_columns}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
@@ -208,9 +221,18 @@ _START_UNLOCKED: Final = START.replace(
     "{ids} AND lease_token = %s",
     "id = ANY(ARRAY(SELECT id FROM {table} WHERE {ids} AND lease_token = %s {skip_locked})) RETURNING id",
 )
-_FINISH_AND_START: Final = f"""
-WITH finished AS ({FINISH} RETURNING 1), started AS ({_START_UNLOCKED})
-SELECT (SELECT count(*) FROM finished), (SELECT count(*) FROM started),
+_FINISH_MANY: Final = f"WITH finished AS ({FINISH} RETURNING 1)"
+# A single delivery has its own statement, because comparing with an array makes PostgreSQL build a
+# bitmap.
+_FINISH_ONE: Final = f"""
+WITH finished AS ({FINISH.replace("{ids}", "id = %s")} RETURNING message_id, started_at, last_attempted_at)
+"""
+_THEN_START: Final = START.replace(
+    "{ids} AND lease_token = %s",
+    "id = (SELECT id FROM {table} WHERE id = %s AND lease_token = %s {skip_locked}) RETURNING 1",
+)
+_FINISH_AND_START: Final = f""", started AS ({_THEN_START})
+SELECT (SELECT count(*) FROM finished) || ' ' || (SELECT count(*) FROM started),
     set_config('enable_seqscan', NULL, TRUE), set_config('plan_cache_mode', NULL, TRUE)
 """
 _MESSAGE_AS: Final = {
@@ -230,6 +252,7 @@ class PostgreSQLStore(DeliveryStore):
     def __init__(self, database: Database) -> None:
         super().__init__(database)
         self._prepared = PreparedStatements()
+        self._finish_statements: dict[tuple[bool, str], str] = {}
 
     def insert(self, rows: Sequence[NewDelivery]) -> None:
         ids = _array({row.destination_id for row in rows})
@@ -247,9 +270,17 @@ class PostgreSQLStore(DeliveryStore):
         return Survey(lanes, [row[0] for row in rows if row[2] is None])
 
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        params = [lane.destination_id, lane.queue, lane.niceness, rows]
-        params += [lease.token.hex, lease.seconds, lease.leased_by, size]
-        found = self.database.retrying(lambda: self._run([self._sql(_CLAIM)], params))
+        return self._claim(_CLAIM, lane, [rows, size], lease)
+
+    def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
+        return self._claim(_CLAIM_BATCH, lane, [lane.due_since, rows, size], lease)
+
+    def _claim(
+        self, sql: str, lane: Lane, limits: Sequence[Any], lease: Lease
+    ) -> list[ClaimedDelivery]:
+        params = [lane.destination_id, lane.queue, lane.niceness, *limits]
+        params += [lease.token.hex, lease.seconds, lease.leased_by]
+        found = self.database.retrying(lambda: self._run([self._sql(sql)], params))
         return claimed_deliveries(found, lease.token)
 
     def start(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
@@ -269,14 +300,32 @@ class PostgreSQLStore(DeliveryStore):
         deliveries: Sequence[ClaimedDelivery],
         then_start: ClaimedDelivery | None = None,
         *,
-        after: Statement | None = None,
+        result: Statement | None = None,
     ) -> tuple[bool, bool]:
-        statements = [after.sql] if after else []
-        params = [*(after.params if after else ()), *_fenced(deliveries)]
-        params += _fenced([then_start]) if then_start else [None, "{}", None]
-        statements.append(self._sql(_FINISH_AND_START))
-        [(finished, started, *_)] = self._run(statements, params, joining=_BY_ID)
-        return finished == len(deliveries), started == 1
+        is_one, token = len(deliveries) == 1, deliveries[0].token.hex
+        ids = deliveries[0].id if is_one else _array([each.id for each in deliveries])
+        params: list[Any] = [attempt_of(deliveries), ids, token, *(result.params if result else ())]
+        if then_start:
+            params += (then_start.failures + 1, then_start.id, then_start.token.hex)
+        else:
+            params += (None, None, None)
+        statements = [self._finishing(is_one, result.sql if result else "")]
+        connection = self.database.connection
+        if compat.in_atomic_block(connection):
+            [counts] = self._run_in_handler(connection, statements, params)
+        else:
+            [(counts, *_)] = self._run(statements, params)
+        finished, started = counts.split()
+        return int(finished) == len(deliveries), started == "1"
+
+    def _finishing(self, is_one: bool, result: str) -> str:
+        """Return the statement that finishes deliveries, stores ``result`` and starts another one."""
+        if (is_one, result) not in self._finish_statements:
+            sql = self._sql(_FINISH_ONE if is_one else _FINISH_MANY)
+            if result:
+                sql += f", result AS ({result.replace(FROM_DELIVERY, 'FROM finished AS delivery')})"
+            self._finish_statements[is_one, result] = sql + self._sql(_FINISH_AND_START)
+        return self._finish_statements[is_one, result]
 
     def wake(self) -> None:
         if self._notifies:
@@ -296,35 +345,56 @@ class PostgreSQLStore(DeliveryStore):
     def _notifies(self) -> bool:
         return outbox_settings().wakeup != "poll"
 
-    def _run(
-        self, statements: Sequence[str], params: Sequence[Any], joining: Sequence[str] = ()
-    ) -> list[tuple[Any, ...]]:
+    def _run(self, statements: Sequence[str], params: Sequence[Any]) -> list[tuple[Any, ...]]:
         """Run the statements in one round trip and one transaction, and return the rows of the last one.
 
-        If the caller has a transaction open, they run in it, after the SQL commands in ``joining``.
-        Otherwise, ``joining`` is ignored.
+        If the caller has a transaction open, they run in it.
         """
         connection = self.database.connection
         is_ours = not compat.in_atomic_block(connection)
         self.database.require_autocommit()
-        commands = [_SETTINGS] if is_ours else []
-        commands += [each.replace(IDS, _ANY_ID) for each in statements]
         with connection.cursor() as cursor:
-            driver, prepared = connection.connection, self._prepared
-            # Poolers are the reason for WAKEUP = "poll", and they do not keep prepared statements.
-            if prepared.is_new(driver) and not (self._notifies and leads_to_server(connection)):
-                prepared.give_up(driver)
-            commands = prepared.commands(driver, commands)
+            driver = connection.connection
+            commands = self._commands(
+                connection, [_SETTINGS, *statements] if is_ours else statements
+            )
             try:
                 rows = run_together(
-                    cursor, [*([_READ_COMMITTED] if is_ours else joining), *commands], params
+                    cursor, [_READ_COMMITTED, *commands] if is_ours else commands, params
                 )
             except DatabaseError as error:
-                if is_void_plan(error) and prepared.give_up(driver) and is_ours:
+                if is_void_plan(error) and self._prepared.give_up(driver) and is_ours:
                     return self._run(statements, params)
                 raise
-        prepared.mark_prepared(driver)
+        self._prepared.mark_prepared(driver)
         return rows
+
+    def _run_in_handler(
+        self, connection: BaseDatabaseWrapper, statements: Sequence[str], params: Sequence[Any]
+    ) -> list[str]:
+        """Run the statements that finish deliveries in the open transaction, in one round trip.
+
+        Return the first column of the last statement.
+        """
+        connection.validate_no_broken_transaction()
+        driver = connection.connection
+        commands = [*_BY_ID, *self._commands(connection, statements)]
+        try:
+            found = first_column(connection, commands, params)
+        except DatabaseError as error:
+            if is_void_plan(error):
+                self._prepared.give_up(driver)
+            raise
+        self._prepared.mark_prepared(driver)
+        return found
+
+    def _commands(self, connection: BaseDatabaseWrapper, statements: Sequence[str]) -> list[str]:
+        """Return the commands that run the statements, as prepared statements if possible."""
+        driver = connection.connection
+        # Poolers are the reason for WAKEUP = "poll", and they do not keep prepared statements.
+        if self._prepared.is_new(driver) and not (self._notifies and leads_to_server(connection)):
+            self._prepared.give_up(driver)
+        return self._prepared.commands(driver, [_with_id_array(each) for each in statements])
 
     @contextmanager
     def _transaction(self) -> Iterator[CursorWrapper]:
@@ -344,6 +414,8 @@ class PostgreSQLStore(DeliveryStore):
                 SELECT (value->>0)::bigint AS destination_id, (value->>1)::bigint AS ordering_key
                 FROM jsonb_array_elements(%s::jsonb)
             ) AS anchor""",
+            # A claim sees its own changes, and may just have marked the delivery as started.
+            "was_attempted": "coalesce(anchor.started_at <> statement_timestamp(), FALSE)",
             "no_merge": "OFFSET 0",
             "first_by": "status, id",
             "still_blocked": "status || '' = 'blocked'",
@@ -362,6 +434,11 @@ class PostgreSQLStore(DeliveryStore):
 
     def _seconds_until(self, column: str) -> str:
         return f"date_part('epoch', {column} - statement_timestamp())"
+
+
+@lru_cache(maxsize=64)
+def _with_id_array(sql: str) -> str:
+    return sql.replace(IDS, _ANY_ID)
 
 
 def _array(ids: Collection[int]) -> str:

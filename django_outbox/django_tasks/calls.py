@@ -10,10 +10,11 @@ from __future__ import annotations
 import json
 import os
 import socket
-from collections.abc import Callable
+import sys
 from contextlib import nullcontext, suppress
-from contextvars import ContextVar
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
@@ -30,12 +31,13 @@ from django.utils.module_loading import import_string
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import (
     InboxCache,
+    apply_once,
+    caused_by,
     failure_of,
-    handling,
     inbox_for,
     inbox_name,
     inbox_row,
-    process,
+    refuse_lost_connections,
 )
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import (
@@ -49,6 +51,7 @@ from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.source import running_delivery
+from django_outbox.deliveries.store import ClaimedDelivery
 from django_outbox.django_tasks.deliveries import (
     UNKNOWN_WORKER,
     delivery_of,
@@ -281,6 +284,7 @@ def register_consumer() -> None:
                 open=False,
                 on_dead_letter=give_up,
                 keeps_inbox=True,
+                prepare=_decode_ahead,
             )
         )
 
@@ -293,10 +297,15 @@ def run_task(message: Message) -> Processed:
     re-raised.
     """
     __traceback_hide__ = True
-    _require_key_provider(message)
-    with handling(CONSUMER, message):
-        if _is_recorded_by_delivery(message):
-            return _run(message, _unsaved_run(message))
+    delivery, call = running_delivery(message), None
+    if delivery is not None:
+        # A call is used only once, because the task may change its arguments.
+        call, delivery.prepared = delivery.prepared, None
+    if call is None:
+        _require_key_provider(message)
+    with caused_by(CONSUMER, message):
+        if _may_record_attempt(delivery, message) and (call or _is_atomic(message)):
+            return _run(message, None, call)
         name, inbox = inbox_name(consumer_named(CONSUMER)), inbox_for(_alias(), Mode.SEEN)
         if inbox.contains(name, message):
             return Processed.DUPLICATE
@@ -307,20 +316,53 @@ def run_task(message: Message) -> Processed:
         return processed
 
 
-def _is_recorded_by_delivery(message: Message) -> bool:
-    """Return whether the task can run without first committing a ``TaskRun`` with the status
+def _may_record_attempt(delivery: ClaimedDelivery | None, message: Message) -> bool:
+    """Return whether an atomic task can run without first committing a ``TaskRun`` with the status
     ``RUNNING``.
 
-    That is possible for the first attempt of an atomic task on the database transport. The delivery
-    shows that the task is running, so the ``TaskRun`` is written only once, with the result.
+    That is possible for the first attempt on the database transport. The delivery shows that the
+    task is running, so the ``TaskRun`` is written only once, with the result.
     """
-    delivery = running_delivery(message)
     if delivery is None or delivery.was_attempted or _alias() != outbox_alias():
         return False
     # An old message may be the replay of a task that has succeeded and whose inbox row has been pruned.
     kept, created = outbox_settings().retention.processed, message.created_at
-    is_recent = kept is None or (created is not None and datetime.now(UTC) - created < kept)
-    return is_recent and _is_atomic(message)
+    return kept is None or (created is not None and datetime.now(UTC) - created < kept)
+
+
+@dataclass(slots=True)
+class _Call:
+    """A decoded task message."""
+
+    result: TaskResult[..., Any]
+    """What the task and the signal ``task_started`` receive."""
+    finished: TaskResult[..., Any]
+    """What ``task_finished`` receives after ``_successful()``, if there is no ``TaskRun`` yet.
+
+    It has its own copy of the arguments, because the task may change those of ``result``.
+    """
+    backend: type[BaseTaskBackend]
+
+
+def _decode(message: Message, run: TaskRun | None) -> _Call:
+    __traceback_hide__ = True
+    result = _result_of(message, run)
+    finished = result if run else _result_of(message, None)
+    return _Call(result, finished, type(result.task.get_backend()))
+
+
+def _decode_ahead(message: Message) -> _Call | None:
+    """Decode the first attempt of an atomic task before its turn, or return None.
+
+    No module is imported and nothing is decrypted, because a crash or an error must count against
+    the task that causes it.
+    """
+    with suppress(Exception):  # The attempt raises it again, and stores it.
+        payload = message.payload
+        is_imported = payload["task"].rpartition(".")[0] in sys.modules
+        if is_imported and not is_wrapper(payload["arguments"]) and _is_atomic(message):
+            return _decode(message, None)
+    return None
 
 
 def _is_atomic(message: Message) -> bool:
@@ -330,17 +372,6 @@ def _is_atomic(message: Message) -> bool:
     except Exception:  # The attempt stores the error.
         return False
     return not getattr(function, "django_outbox_non_atomic", False)
-
-
-def _unsaved_run(message: Message) -> TaskRun:
-    now = timezone.now()
-    return TaskRun(
-        message_id=message.id,
-        status=TaskResultStatus.RUNNING,
-        started_at=now,
-        last_attempted_at=now,
-        worker_ids=[_worker_id()],
-    )
 
 
 def _stored_run(message: Message, worker: str = "") -> TaskRun | None:
@@ -359,38 +390,42 @@ def _stored_run(message: Message, worker: str = "") -> TaskRun | None:
 
 
 def _worker_id() -> str:
-    return f"{socket.gethostname()}:{os.getpid()}"
+    return _name_of_process(os.getpid())
 
 
-def _run(message: Message, run: TaskRun) -> Processed:
-    """Run the task once, and store its result or its error in the ``TaskRun``.
+@lru_cache(maxsize=1)
+def _name_of_process(pid: int) -> str:
+    return f"{socket.gethostname()}:{pid}"
+
+
+def _run(message: Message, run: TaskRun | None, call: _Call | None = None) -> Processed:
+    """Run the task once, and store its result or its error.
+
+    ``run`` is the task's ``TaskRun`` row, or None if only its delivery records this attempt.
+    ``call`` is the decoded message, if it has been decoded already.
 
     If the task raises an exception, it is raised again after it has been stored, except that an
     attempt to store data for an erased person returns ``ERASED``. Otherwise return ``HANDLED``, or
     ``DUPLICATE`` if another worker has already run the task.
     """
     __traceback_hide__ = True
-    error: BaseException | None = None
     try:
-        is_finished = _attempt(message, run)
+        return _attempt(message, run, call or _decode(message, run))
     except BaseException as raised:
         if is_interrupt(raised):
             raise
         error, failed = raised, failure_of(raised, _alias())
         is_finished = is_about_erased(raised) or _is_given_up(message, failed)
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
-            if not run.pk:
-                run = _stored_run(message, _worker_id()) or run
-            _note_error(run, raised, failed, is_final=is_finished)
+            if run := run or _stored_run(message, _worker_id()):
+                _note_error(run, raised, failed, is_final=is_finished)
     # Send the signal outside the except block. Otherwise, Django's signal receiver would log the
     # exception's text, which may contain personal data.
-    if is_finished:
+    if is_finished and run:
         _send_task_finished(message, run)
-    if error is not None:
-        if is_about_erased(error):
-            return Processed.ERASED
-        raise error
-    return Processed.HANDLED if is_finished else Processed.DUPLICATE
+    if is_about_erased(error):
+        return Processed.ERASED
+    raise error
 
 
 def _require_key_provider(message: Message) -> None:
@@ -471,28 +506,48 @@ def _begin(message: Message) -> TaskRun | None:
     return run if is_new_attempt else None
 
 
-#: The function that calls the current task and stores its return value. ``_IN_TRANSACTION`` runs
-#: it.
-_effect: ContextVar[Callable[[], None]] = ContextVar("django_outbox_task")
-#: A consumer whose handler runs the current task, so that the task commits together with its inbox
-#: row. All tasks share it, because creating a consumer for each would be slow.
-_IN_TRANSACTION: Final = Consumer(name=CONSUMER, handler=lambda _: _effect.get()(), open=False)
+#: The consumer under whose name a task commits together with its inbox row. Its handler is not used.
+_IN_TRANSACTION: Final = Consumer(name=CONSUMER, handler=run_task, open=False)
+_RETURNED_NOTHING: Final = json.dumps({"return_value": None})
 
 
-def _attempt(message: Message, run: TaskRun) -> bool:
-    """Run the task and store its return value. Return False if another worker already ran it."""
+def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
+    """Run the task, store its return value and send Django's signals.
+
+    Return ``HANDLED``, or ``DUPLICATE`` if another worker has already run the task.
+    """
     __traceback_hide__ = True
-    result = _result_of(message, run)
-    notify(signals.task_started, type(result.task.get_backend()), task_result=result)
-    if not getattr(result.task.func, "django_outbox_non_atomic", False):
-        token = _effect.set(lambda: _succeed(message, run, _call(result)))
+    result = call.result
+    if run is None:
+        _start(call)
+    notify(signals.task_started, call.backend, task_result=result)
+    if run and getattr(result.task.func, "django_outbox_non_atomic", False):
+        _run_without_transaction(message, run, result)
+        _send_task_finished(message, run)
+        return Processed.HANDLED
+    returned = None
+
+    def effect() -> None:
+        __traceback_hide__ = True
+        nonlocal returned
         try:
-            processed = process(_IN_TRANSACTION, message)
-        finally:
-            _effect.reset(token)
-        if processed is Processed.ERASED:
-            raise SubjectErased("the task tried to store data for an erased person.")
-        return processed is Processed.HANDLED
+            returned = _succeed(message, run, _call(result))
+        except Exception as error:
+            refuse_lost_connections(CONSUMER, _alias(), [message], error)
+            raise
+
+    processed = apply_once(_IN_TRANSACTION, message, effect)
+    if processed is Processed.ERASED:
+        raise SubjectErased("the task tried to store data for an erased person.")
+    if processed is Processed.HANDLED and run:
+        _send_task_finished(message, run)
+    elif processed is Processed.HANDLED:
+        notify(signals.task_finished, call.backend, task_result=_successful(call, returned))
+    return processed
+
+
+def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[..., Any]) -> None:
+    __traceback_hide__ = True
     returned = _call(result)
     try:
         _succeed(message, run, returned)
@@ -502,7 +557,6 @@ def _attempt(message: Message, run: TaskRun) -> bool:
         # The return value cannot be stored. Do not retry, because that would repeat the task's
         # work.
         _note_error(run, error, failure_of(error, _alias()), is_final=True)
-    return True
 
 
 def _call(result: TaskResult[..., Any]) -> Any:
@@ -511,20 +565,41 @@ def _call(result: TaskResult[..., Any]) -> Any:
     return result.task.call(*context, *result.args, **result.kwargs)
 
 
-def _succeed(message: Message, run: TaskRun, returned: Any) -> None:
+def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
+    """Store that the task has succeeded, and return its return value in the form that was stored."""
     __traceback_hide__ = True
-    value: Any = {"return_value": normalize_json(returned)}
-    text = json_text(message.topic, value)  # Raises for values that a database would reject.
+    value: Any = {"return_value": None}
+    text = _RETURNED_NOTHING
+    if returned is not None:
+        value["return_value"] = returned = normalize_json(returned)
+        text = json_text(message.topic, value)  # Raises for values that a database would reject.
     if is_wrapper(message.payload["arguments"]):
         value = _sealed(value, message.topic, message.id, "return_value", _alias())
         text = json.dumps(value)
-    delivery = None if run.pk else running_delivery(message)
-    now: Any = DatabaseNow() if delivery is None else timezone.now()
-    run.status, run.finished_at, run.return_value = TaskResultStatus.SUCCESSFUL, now, value
-    if delivery is None:
-        run.save(update_fields=["status", "finished_at", "return_value"])
+    if run is None:
+        store_success(database_for(_alias()), _worker_id(), text)
     else:
-        store_success(database_for(_alias()), delivery.id, run.worker_ids[0], text)
+        now: Any = DatabaseNow()
+        run.status, run.finished_at, run.return_value = TaskResultStatus.SUCCESSFUL, now, value
+        run.save(update_fields=["status", "finished_at", "return_value"])
+    return returned
+
+
+def _start(call: _Call) -> None:
+    """Make the call's results show that this process starts the task's first attempt now."""
+    now, worker = timezone.now(), _worker_id()
+    for result in (call.result, call.finished):
+        object.__setattr__(result, "started_at", now)
+        object.__setattr__(result, "last_attempted_at", now)
+        result.worker_ids.append(worker)
+
+
+def _successful(call: _Call, returned: Any) -> TaskResult[..., Any]:
+    """Return a result that shows that the task has just succeeded."""
+    object.__setattr__(call.finished, "status", TaskResultStatus.SUCCESSFUL)
+    object.__setattr__(call.finished, "finished_at", timezone.now())
+    object.__setattr__(call.finished, "_return_value", returned)
+    return call.finished
 
 
 def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:
@@ -571,8 +646,9 @@ def _send_task_finished(message: Message, run: TaskRun) -> None:
         notify(signals.task_finished, type(result.task.get_backend()), task_result=result)
 
 
-def _result_of(message: Message, run: TaskRun) -> TaskResult[..., Any]:
+def _result_of(message: Message, run: TaskRun | None) -> TaskResult[..., Any]:
+    """Return the result that ``run`` describes. Without one, its status is ``RUNNING``."""
     __traceback_hide__ = True
     enqueued_at = message.created_at and as_model_value(message.created_at)
-    status = TaskResultStatus(run.status)
+    status = TaskResultStatus(run.status) if run else TaskResultStatus.RUNNING
     return _result(message.id, message.topic, message.payload, enqueued_at, run, status)

@@ -19,7 +19,7 @@ from django_outbox.databases import Database, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, sql_of_now
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.source import write_with_settle
-from django_outbox.deliveries.store import Statement
+from django_outbox.deliveries.store import FROM_DELIVERY, Statement
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
 
 #: The entry in ``TaskRun.worker_ids`` for a worker that died before it could store its id.
@@ -28,7 +28,7 @@ UNKNOWN_WORKER = "unknown"
 _SUCCEED = """
 INSERT INTO {runs} (message_id, status, started_at, last_attempted_at, finished_at, worker_ids, errors, return_value)
 SELECT message_id, 'SUCCESSFUL', coalesce(started_at, {now}), {last_attempted}, {now}, {json}, '[]', {json}
-FROM {deliveries} AS delivery WHERE id = %s
+{from_delivery}
 """
 _CHANGED = ("status", "last_attempted_at", "finished_at", "return_value")
 
@@ -75,14 +75,18 @@ def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> 
     )
 
 
-def store_success(database: Database, delivery_id: int, worker: str, return_value: str) -> None:
-    """Store a successful ``TaskRun`` for a task's first attempt, just before its transaction
-    commits.
+def store_success(database: Database, worker: str, return_value: str) -> None:
+    """Store a successful ``TaskRun`` for the running task's first attempt, just before its
+    transaction commits.
 
     ``return_value`` is JSON text.
     """
-    params = [json.dumps([worker]), return_value, delivery_id]
-    write_with_settle(Statement(_statement(database), params))
+    write_with_settle(Statement(_statement(database), [_as_worker_ids(worker), return_value]))
+
+
+@lru_cache(maxsize=1)
+def _as_worker_ids(worker: str) -> str:
+    return json.dumps([worker])
 
 
 @lru_cache(maxsize=64)
@@ -99,7 +103,7 @@ def _statement(database: Database) -> str:
         on_conflict = f"ON CONFLICT (message_id) DO UPDATE SET {changes}"
     return (_SUCCEED + on_conflict).format(
         runs=database.quote(TaskRun._meta.db_table),
-        deliveries=database.quote(Delivery._meta.db_table),
+        from_delivery=FROM_DELIVERY,
         now=now,
         last_attempted=f"coalesce(delivery.last_attempted_at, {now})",
         json="%s::jsonb" if database.vendor == "postgresql" else "%s",

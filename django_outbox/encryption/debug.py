@@ -92,6 +92,8 @@ def _execute_with_masked_errors(
 
 def _is_personal(sql: str) -> bool:
     lowered = sql.lower()
+    if "execute django_outbox_" in lowered:  # A prepared statement does not name its tables.
+        return True
     # Partitions and history tables are named after their table, so a longer name counts too.
     return any(
         name == table or name not in _other_names()

@@ -22,7 +22,7 @@ from django.db import Error as DatabaseError
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Activity
-from django_outbox.consumers.commit import before_commit
+from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.delivery import (
     PROCESS_ENDED,
     AttemptRecord,
@@ -266,6 +266,8 @@ class Handlers:
         and try again. The result is empty if, during that wait, the worker is stopped or the
         transport takes a message back.
         """
+        if self.turns is None:
+            return self._run(batch)
         with self._turn(batch[0], alone=False):
             return self._run(batch)
 
@@ -273,28 +275,42 @@ class Handlers:
         if self._leased:
             self._leased.start([each.item for each in batch])
         batch = [each for each in batch if not self._source.is_lost(each.item)]
-        in_order = any(each.is_ordered for each in batch)
         while batch:
-            dispositions: list[list[Disposition]] = [[] for _ in batch]
-            decided, down, began = len(batch), "", monotonic()
-            for consumer in batch[0].consumers if len(batch) == 1 else self._consumers:
-                own = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
-                if not own:
-                    continue
-                reached = self._deliver(consumer, [batch[n] for n in own], in_order)
-                for n, disposition in zip(own, reached, strict=not in_order):
-                    dispositions[n].append(disposition)
-                decided = min([decided, *own[len(reached) :]])
-                down = down or _unreachable_database(consumer, reached)
+            began = monotonic()
+            decided, down = self._run_consumers(batch)
             if self._timed:
                 self._timed.record_duration(monotonic() - began, len(batch))
             if not down or not self._source.waits_for_database(down):
-                return [(batch[n], combined(dispositions[n])) for n in range(decided)]
+                return list(zip(batch, decided, strict=False))
             # No message is acknowledged or retried, because no other message would succeed either.
             is_back = self._wait_for_database(down)
             if not is_back or any(self._source.is_lost(each.item) for each in batch):
                 break
         return []
+
+    def _run_consumers(self, batch: Sequence[Received]) -> tuple[list[Disposition], str]:
+        """Return the decisions about the first messages, and the alias of a database that is down.
+
+        There are fewer decisions than messages if later messages must wait for a failed one. The
+        alias is empty if no consumer failed because of its database.
+        """
+        in_order = any([each.is_ordered for each in batch])  # noqa: C419 - a generator is slower
+        consumers = batch[0].consumers
+        if len(consumers) == 1 and all([each.consumers == consumers for each in batch]):  # noqa: C419
+            reached = self._deliver(consumers[0], batch, in_order)
+            return reached, _unreachable_database(consumers[0], reached)
+        dispositions: list[list[Disposition]] = [[] for _ in batch]
+        decided, down = len(batch), ""
+        for consumer in consumers if len(batch) == 1 else self._consumers:
+            own = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
+            if not own:
+                continue
+            reached = self._deliver(consumer, [batch[n] for n in own], in_order)
+            for n, disposition in zip(own, reached, strict=not in_order):
+                dispositions[n].append(disposition)
+            decided = min([decided, *own[len(reached) :]])
+            down = down or _unreachable_database(consumer, reached)
+        return [combined(each) for each in dispositions[:decided]], down
 
     def _deliver(
         self, consumer: Consumer, batch: Sequence[Received], in_order: bool
@@ -334,7 +350,7 @@ class Handlers:
 
         def ack(messages: Sequence[Message], using: str) -> None:
             own = [each for each in batch if len(each.consumers) == 1]
-            if len(batch) > 1:  # The batch may have been split, by tenant or after a failure.
+            if len(messages) < len(batch):  # The batch was split, by tenant or after a failure.
                 included = {(tenant_of(each), each.id) for each in messages}
                 own = [each for each in own if _inbox_key(each.message) in included]
             try:
@@ -344,7 +360,7 @@ class Handlers:
             if not is_acked:
                 raise PostponeMessage(_AFTER_VETO, "another worker took over the message")
 
-        return before_commit(consumer.name, ack)
+        return BeforeCommit(consumer.name, ack)
 
     def announce(self, received: Received, disposition: GiveUp) -> bool:
         """Call each consumer's ``on_dead_letter`` hook, and return whether the message may now be
@@ -481,7 +497,8 @@ def _unreachable_database(consumer: Consumer, dispositions: Sequence[Disposition
 
     Otherwise, return an empty string.
     """
-    if any(isinstance(each, Postpone) and each.is_outage for each in dispositions):
-        alias = inbox_alias(consumer)
-        return "" if database_answers(alias) else alias
+    for each in dispositions:
+        if isinstance(each, Postpone) and each.is_outage:
+            alias = inbox_alias(consumer)
+            return "" if database_answers(alias) else alias
     return ""

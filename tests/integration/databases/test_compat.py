@@ -10,6 +10,7 @@ import pytest
 from django.db import DatabaseError, connection, connections, transaction
 from django.db.models import F, Value
 from django.db.models.functions import Upper
+from django.test.utils import CaptureQueriesContext
 
 from django_outbox import enqueue
 from django_outbox.databases import compat
@@ -158,6 +159,33 @@ def test_the_cursor_behind_djangos_wrapper_can_be_replaced(connect):
         cursor.execute("SELECT %s; SELECT %s", [1, 2])
         assert cursor.nextset(), changed("CursorWrapper.cursor")
         assert cursor.fetchall() == [(2,)]
+
+
+@on("postgresql")
+def test_psycopg_runs_sql_without_a_cursor(connect):
+    from psycopg.errors import DivisionByZero
+
+    other, execute = connect(), compat.psycopg_executor()
+    other.ensure_connection()
+    assert execute, changed("psycopg.generators.execute")
+    assert execute(other.connection, b"SELECT 1; SELECT 2").get_value(0, 0) == b"2"
+    with pytest.raises(DivisionByZero):
+        execute(other.connection, b"SELECT 1 / 0")
+
+
+@on("postgresql")
+def test_a_connection_tells_whether_other_code_watches_its_cursors(database):
+    own = connections["default"]
+    assert compat.has_djangos_cursors(own), changed("the methods that create a cursor")
+    with own.execute_wrapper(print):
+        assert compat.execute_wrappers(own)[-1] is print, changed("execute_wrappers")
+    assert not compat.has_plain_transaction(own)
+    with transaction.atomic():
+        assert compat.has_plain_transaction(own)
+        with CaptureQueriesContext(own):
+            assert not compat.has_plain_transaction(own), changed("queries_logged")
+        transaction.set_rollback(True)
+        assert not compat.has_plain_transaction(own), changed("needs_rollback")
 
 
 @on("mysql")

@@ -1,8 +1,10 @@
 """Django tasks over the database transport."""
 
+import sys
 import threading
 import time
 from datetime import timedelta
+from importlib import import_module
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -46,6 +48,11 @@ def statuses(*ids):
 def store_for_erased():
     tasks.book.call("ledger", 5)
     raise SubjectErased("the person has been erased.")
+
+
+@task
+def take_first(items):
+    return items.pop(0)
 
 
 @pytest.fixture(autouse=True)
@@ -94,6 +101,52 @@ def test_a_task_costs_one_transaction_and_two_statements():
     # BEGIN, the inbox row, the task's two queries, its result with the settle, and COMMIT.
     first, last = statements.index("BEGIN"), len(statements) - statements[::-1].index("COMMIT")
     assert len([each for each in statements[first:last] if "pg_backend_pid" not in each]) == 5 * 6
+
+
+@pytest.mark.parametrize("seal", [False, True])
+def test_the_signals_describe_each_task_of_a_claim_at_that_moment(project, seal):
+    project(SEAL=seal)
+    seen = []
+
+    def note(sender, task_result, **_):
+        seen.append(task_result)
+
+    signals.task_started.connect(note)
+    signals.task_finished.connect(note)
+    try:
+        ids = [take_first.enqueue([number, 0]).id for number in (1, 2)]
+        consume()
+    finally:
+        signals.task_started.disconnect(note)
+        signals.task_finished.disconnect(note)
+    assert [(each.id, each.status, each.attempts) for each in seen] == [
+        (each, status, 1) for each in ids for status in (RUNNING, SUCCESSFUL)
+    ]
+    first, second = seen[1::2]
+    assert [(each.args, each.return_value) for each in (first, second)] == [
+        ([[1, 0]], 1),
+        ([[2, 0]], 2),
+    ]
+    assert first.started_at <= first.finished_at <= second.started_at <= second.finished_at
+
+
+def test_a_tasks_module_is_imported_only_after_its_attempt_has_been_counted(tmp_path, monkeypatch):
+    (tmp_path / "late_tasks.py").write_text(
+        "from django.tasks import task\n"
+        "from django_outbox.models import Delivery\n"
+        "RUNNING = Delivery.objects.running().count()\n"
+        "@task\n"
+        "def running_at_import():\n"
+        "    return RUNNING\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    result = import_module("late_tasks").running_at_import.enqueue()
+    del sys.modules["late_tasks"]
+    try:
+        consume()
+        assert take_first.get_backend().get_result(result.id).return_value == 1
+    finally:
+        sys.modules.pop("late_tasks", None)
 
 
 def test_a_claimed_task_is_ready_until_it_starts():

@@ -124,7 +124,7 @@ def tasks(relay=relay):
 def database_transport():
     """Consumers, tasks and their threads run in each message's tenant."""
     backend = {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}
-    consume = ("outbox_consume", "--relay", "--once", "--concurrency", "2")
+    consume = ("outbox_consume", "--relay", "--once")
     if "acme" in connections:
         commands = [(*consume, "--database", name) for name in NAMES]
     elif "django_outbox" in settings.SHARED_APPS:
@@ -133,7 +133,8 @@ def database_transport():
         commands = [("outbox_tenant", "--all", *consume)]
     with override_settings(OUTBOX={**getattr(settings, "OUTBOX", {}), "PUBLISHERS": backend}):
         for check in (events, tasks):
-            check(lambda: [run(*each) for each in commands])
+            check(lambda: [run(*each, "--concurrency", "2") for each in commands])
+            check(lambda: [run(*each) for each in commands])  # One connection serves every tenant.
         for name in NAMES:
             with tenant(name):
                 assert Delivery.objects.done().exists()
