@@ -518,14 +518,12 @@ class PostgreSQL(Database):
         params = (consumer, values[0].hex, *values[1:])
         if self._prepares_inbox(connection):
             return {values[0]} if self._insert_prepared(connection, [sql], params) else set()
-        with connection.cursor() as cursor:
-            cursor.execute(sql, params)
-            if cursor.rowcount == 1:
-                return {values[0]}
-            # The caller's transaction continues, so restore its timeout.
-            if compat.in_nested_block(connection):
-                cursor.execute(f"SELECT {_RESET_LOCK_TIMEOUT}")
-            return set()
+        if first_column(connection, [sql], params):
+            return {values[0]}
+        # The caller's transaction continues, so restore its timeout.
+        if compat.in_nested_block(connection):
+            first_column(connection, [f"SELECT {_RESET_LOCK_TIMEOUT}"], ())
+        return set()
 
     def prepare_inbox(self, *, is_on: bool) -> None:
         if is_on and self._uses_prepared:
