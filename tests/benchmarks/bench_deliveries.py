@@ -6,6 +6,7 @@
   ``by hand`` does only what a worker with our guarantees must do for each task, with no claim or fan-out.
   ``no queue`` only calls the task in a transaction, which is the limit for a worker that commits each task.
 - ``batches``: a consumer with batches of 100 over one that takes each message alone, including the fan-out.
+  ``statements alone`` runs the same SQL without the worker, which is the limit for batches.
 - ``latency``: from the return of COMMIT to the start of an idle handler, through the database and through
   RabbitMQ. Each has a relay and a consumer process; ``together`` is ``outbox_consume --relay``.
 - ``claim``: a survey and a claim of 100 deliveries beside 200,000 others, over the same with no others.
@@ -131,6 +132,10 @@ def batches(options):
         empty()
         messages(count)
         found[way] = rate(count, DATABASE, way, *TOGETHER)
+    empty()
+    messages(40_000)
+    destination()
+    found["statements alone"] = rate(40_000, DATABASE, "bare", "outbox_relay")
     return found, "per second"
 
 

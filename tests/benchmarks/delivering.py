@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import json
 import resource
+import threading
 import time
+from datetime import timedelta
 from importlib import import_module
 from io import StringIO
+from types import SimpleNamespace
 
 from django.core.management import call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.test import override_settings
 
 from django_outbox.consumers import consumer
+from django_outbox.databases.claims import Lease
+from django_outbox.deliveries import vendors
+from django_outbox.deliveries.dispatch import SLICE
 from tests.support.children import Say
 
 #: The effect of every message and task. Its times show the rate without the start of the process.
@@ -36,10 +42,34 @@ def declare(way: str, say: Say = print) -> None:
         consumer("a.b", name="bench")(lambda message: say(repr(time.monotonic())))
 
 
+def consume_without_worker() -> None:
+    """Run only the statements that batches of 100 need. No message objects are built."""
+    vendors.claimed_deliveries = lambda rows, token: rows
+    store, lanes, surveyed = vendors.store_for(), [], 0.0
+    store.database.prepare_inbox(is_on=True)
+    while True:
+        if not lanes or time.monotonic() > surveyed + SLICE:
+            lanes, surveyed = store.survey("consumer", ["bench"]).lanes, time.monotonic()
+        lease = Lease.new(timedelta(minutes=1), "bench")
+        rows = store.claim_batch(lanes[0], 100, 10**7, lease) if lanes else []
+        if not rows:
+            lanes = []
+            time.sleep(0.002)
+            continue
+        with transaction.atomic():
+            store.database.insert_new("bench", [{"message_id": row[10]} for row in rows])
+            insert(*[json.loads(row[11])["n"] for row in rows])
+            store.finish(
+                [SimpleNamespace(id=row[0], token=lease.token, failures=0) for row in rows]
+            )
+
+
 def command(say: Say, outbox: str, way: str, *arguments: str) -> None:
     """Run a command. If it ends by itself, say the process's largest size in MiB."""
     override_settings(OUTBOX=json.loads(outbox)).enable()
     declare(way, say)
+    if way == "bare":
+        threading.Thread(target=consume_without_worker, daemon=True).start()
     if way == "tasks":
         import_module("tests.benchmarks.delivered_tasks")
 
