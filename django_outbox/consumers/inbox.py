@@ -73,7 +73,6 @@ from django_outbox.tenants import (
 #: The lengths of the inbox's text columns. A message with a longer value is refused, because the
 #: value could not be stored in full.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
-_SMALLEST_BOUND = min(_BOUNDS.values())
 
 
 def process_once(
@@ -253,10 +252,9 @@ def inbox_row(message: Message) -> Mapping[str, object]:
         raise MalformedMessage(
             "message id", "is the nil UUID, which cannot be used to detect duplicates"
         )
-    if len(message.topic + message.aggregate_type + message.aggregate_id) > _SMALLEST_BOUND:
-        for name, bound in _BOUNDS.items():
-            if len(getattr(message, name)) > bound:
-                raise MalformedMessage(name, f"is longer than {bound} characters")
+    for name, bound in _BOUNDS.items():
+        if len(getattr(message, name)) > bound:
+            raise MalformedMessage(name, f"is longer than {bound} characters")
     return {
         "message_id": message.id,
         "topic": message.topic,

@@ -100,7 +100,7 @@ class Consumer:
     """A function that the database transport calls for each claimed message before it handles any.
 
     The built-in consumer that runs Django tasks decodes its messages there, because doing the same
-    work for many messages in a row is several times faster than doing it between transactions. The
+    work for many messages in a row is faster than doing it between transactions. The
     function must not raise or use the database.
     """
     event_classes: tuple[type[Any], ...] = ()

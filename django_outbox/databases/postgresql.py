@@ -345,11 +345,6 @@ _READ_IN_ORDER = (
 )
 
 
-def _transaction_status(driver: Any) -> int:
-    # Both drivers have ``info``, but psycopg 3 builds that object anew for every access.
-    return int((getattr(driver, "pgconn", None) or driver.info).transaction_status)
-
-
 class PostgreSQL(Database):
     """The operations for PostgreSQL 14 and later, the versions that Django 5.2 supports."""
 
@@ -506,8 +501,7 @@ class PostgreSQL(Database):
         if self._prepares_inbox(connection):
             [inserted] = self._insert_prepared(connection, statements, params)
         else:
-            with connection.cursor() as cursor:
-                [(inserted, _)] = run_together(cursor, statements, params)
+            [inserted] = first_column(connection, statements, params)
         return {by_digits[each] for each in inserted.replace("-", "").split()}
 
     def _insert_one_processed(
@@ -570,7 +564,7 @@ class PostgreSQL(Database):
         connection = self.connection
         return bool(
             compat.will_roll_back(connection)
-            or _transaction_status(connection.connection) == _IN_ERROR
+            or connection.connection.info.transaction_status == _IN_ERROR
         )
 
     @property

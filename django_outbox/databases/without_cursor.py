@@ -1,7 +1,7 @@
 """Run a worker's own PostgreSQL statements in a handler's transaction without creating a cursor.
 
 A worker sends two short statements for every message. Creating a cursor, adapting its parameters
-and sending ``BEGIN`` separately take longer than the server needs for them. See "A worker's own
+and sending ``BEGIN`` separately add noticeably to the time for each message. See "A worker's own
 statements need no cursor" in docs/decisions/database-turns.md.
 """
 

@@ -289,7 +289,8 @@ class Dispatcher:
         """Claim another batch for the consumer whose last batch was full, without looking for other
         work.
 
-        This is done for no longer than one claim of a consumer without batches is meant to last.
+        Return None once ``SLICE`` seconds have passed since the last look, so that other consumers
+        get their turn.
         """
         lane, self._backlog = self._backlog, None
         if lane is None or lane.name not in names or monotonic() > self._surveyed + SLICE:

@@ -81,7 +81,7 @@ def running_delivery(message: Message) -> ClaimedDelivery | None:
     """
     running = _running.get()
     own = running and running.delivery.message
-    return running.delivery if running and own and own.id.int == message.id.int else None
+    return running.delivery if running and own and own.id == message.id else None
 
 
 def write_with_settle(statement: Statement) -> None:
