@@ -31,8 +31,16 @@ _OPEN_CLASSES = (
     "observers",
     "producer",
     "publishers.base",
+    "testing",
+    "deliveries.runners",
+    "encryption.decryptors",
+    "encryption.erasure_places",
+    "encryption.kms",
+    "keys",
+    "tenants",
+    "transports",
+    "webhooks",
 )
-_OPEN_CLASSES += ("testing",)
 
 #: Django 6.0 and later add this attribute to every model.
 _ADDED_BY_DJANGO = {"NotUpdated"}
@@ -52,6 +60,7 @@ MODULES = {
     "django_outbox.admin": "",
     "django_outbox.brokers.rabbitmq.options": "read_connection_options",
     "django_outbox.brokers.rabbitmq.topology_options": "connection_settings",
+    "django_outbox.causes": "Cause",
     "django_outbox.conf": "OutboxSettings outbox_settings",
     "django_outbox.consumers": "",
     "django_outbox.consumers.celery": "",
@@ -68,29 +77,39 @@ MODULES = {
     "django_outbox.databases.indexes": "VendorIndex",
     "django_outbox.databases.migration_operations": "",
     "django_outbox.databases.partitioning": "PartitionOutbox",
+    "django_outbox.deliveries.runners": "Runner register_runner",
     "django_outbox.encryption": "",
     "django_outbox.encryption.admin": "BlindSearchMixin",
+    "django_outbox.encryption.blind_index": "tag_of tags_of",
     "django_outbox.encryption.debug": "MaskingReporterFilter",
+    "django_outbox.encryption.decryptors": "Decryptor EncryptedModelFields FernetEncryptedFields",
+    "django_outbox.encryption.erasure": "register_place register_unreached subject_erased",
+    "django_outbox.encryption.erasure_admin": "EraseMixin",
+    "django_outbox.encryption.erasure_places": "Erasure Person Place",
     "django_outbox.encryption.exceptions": "",
     "django_outbox.encryption.jwe": (
-        "exported_jwk is_wrapper member_kid open_member seal_member wrap"
+        "exported_jwk is_wrapper member_kid open_member parse_jwks seal_member wrap"
     ),
-    "django_outbox.encryption.blind_index": "tag_of tags_of",
     "django_outbox.encryption.key_admin": "register",
+    "django_outbox.encryption.kms": "",
     "django_outbox.encryption.providers": "",
     "django_outbox.encryption.rotation": "Source register_source",
     "django_outbox.event_types": "",
     "django_outbox.exceptions": "",
+    "django_outbox.keys": "KeyedResult",
     "django_outbox.logs": "ContextFilter",
+    "django_outbox.mail": "",
     "django_outbox.messages": "HeaderValue Message",
     "django_outbox.models": "",
     "django_outbox.observers": "Observer add_observer remove_observer",
     "django_outbox.operations.archive": "JsonLinesArchive",
+    "django_outbox.operations.pauses": "active_pauses pause resume",
     "django_outbox.operations.requeue": "requeue",
     "django_outbox.producer": "Event enqueue enqueue_many",
     "django_outbox.publishers.base": "Bounded Outcome Publisher Receipt",
     "django_outbox.publishers.celery": "",
     "django_outbox.publishers.console": "ConsolePublisher",
+    "django_outbox.publishers.database": "DatabasePublisher",
     "django_outbox.publishers.kafka": "",
     "django_outbox.publishers.local": "LocalPublisher",
     "django_outbox.publishers.locmem": "LocMemPublisher outbox",
@@ -99,7 +118,16 @@ MODULES = {
     "django_outbox.relay.loop": "Relay",
     "django_outbox.signals": "",
     "django_outbox.tasks": "prune relay",
+    "django_outbox.tenants": "DjangoTenants Tenants UnknownTenant current_tenant",
     "django_outbox.testing": "",
+    "django_outbox.transports": "",
+    "django_outbox.webhooks": "",
+    "django_outbox.webhooks.admin": "register",
+    "django_outbox.webhooks.incoming": "",
+    "django_outbox.webhooks.incoming.testing": "post_webhook",
+    "django_outbox.webhooks.models": "",
+    "django_outbox.webhooks.outgoing.attempts": "AttemptRecord",
+    "django_outbox.webhooks.outgoing.capture": "CapturedWebhook",
 }
 
 
@@ -194,7 +222,7 @@ def _commands() -> Iterator[str]:
 
 def _settings() -> Iterator[str]:
     """The keys that stand in the reference, which tests of its own hold against the code."""
-    for page in ("settings", "encryption"):
+    for page in ("settings", "encryption", "webhooks"):
         text = (ROOT / "docs" / "reference" / f"{page}.md").read_text(encoding="utf-8")
         yield from (
             f"setting {page} {key}" for key in re.findall(r"^\| `([A-Z_]+)` \|", text, re.M)
