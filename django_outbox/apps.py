@@ -26,7 +26,8 @@ class OutboxConfig(AppConfig):
         from django_outbox.checks import register_checks
         from django_outbox.deliveries.destinations import store_after_migrate
         from django_outbox.mail import mailers
-        from django_outbox.operations import audit, bulk, dead_letter_status
+        from django_outbox.operations import audit, bulk
+        from django_outbox.operations.dead_letters import status as dead_letter_status
 
         log_safety.install()
         dead_letter_status.install()
@@ -46,14 +47,14 @@ class OutboxConfig(AppConfig):
             register_consumer()
         if apps.is_installed("django_outbox.encryption"):
             from django_outbox.encryption.rotation import register_source
-            from django_outbox.operations import erasure
-            from django_outbox.operations.answer_reencryption import (
+            from django_outbox.operations.personal_data import erasure
+            from django_outbox.operations.personal_data.answer_reencryption import (
                 DeadLetterSource,
                 OutcomeSource,
                 ResponseSource,
                 TracebackSource,
             )
-            from django_outbox.operations.reencryption import PayloadSource
+            from django_outbox.operations.personal_data.reencryption import PayloadSource
 
             register_source(PayloadSource())
             register_source(ResponseSource())

@@ -998,7 +998,7 @@ class RelayProcess(models.Model):
         return self.name
 
 
-# Pauses. See operations/pauses.py.
+# Pauses. See operations/pauses/__init__.py.
 
 
 class PauseKind(models.TextChoices):

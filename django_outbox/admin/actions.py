@@ -32,9 +32,16 @@ from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.models import AuditEntry, OutboxMessageQuerySet
 from django_outbox.operations.bulk import SELECTION, Step
-from django_outbox.operations.changes import CHUNK, DISCARD, REPLAY, REQUEUE, Action, Changed
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.states import MessageState
+from django_outbox.operations.messages.changes import (
+    CHUNK,
+    DISCARD,
+    REPLAY,
+    REQUEUE,
+    Action,
+    Changed,
+)
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
 
 #: The maximum number of rows that can be selected with checkboxes.
 CHOSEN = 1_000

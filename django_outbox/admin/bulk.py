@@ -26,7 +26,7 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations import bulk
 from django_outbox.operations.audit import ACTION_LABELS, Actor, new_entry, now
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.messages.selection import Selection
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin

@@ -25,9 +25,9 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.idempotency.calls import idempotency_key, resolve
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.operations.dead_letters import shortfall
-from django_outbox.operations.dead_letters_of_calls import requeue_for, resolution
-from django_outbox.operations.selection import every_message
+from django_outbox.operations.dead_letters.actions import shortfall
+from django_outbox.operations.dead_letters.calls import requeue_for, resolution
+from django_outbox.operations.messages.selection import every_message
 
 if TYPE_CHECKING:
     from django.urls import URLPattern

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.databases import outbox_alias
 from django_outbox.models import ConsumerProcess
-from django_outbox.operations.flow import process_seen
+from django_outbox.operations.monitoring.flow import process_seen
 
 
 class ConsumerProcessAdmin(ReadOnlyAdmin[ConsumerProcess]):

@@ -24,19 +24,19 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import query_string
 from django_outbox.conf import outbox_settings
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.changes import REQUEUE
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, diagnose, headline
-from django_outbox.operations.flow import ConsumerSeen, FlowRow
-from django_outbox.operations.selection import Selection, every_message
-from django_outbox.operations.states import MessageState
-from django_outbox.operations.stats import (
+from django_outbox.operations.messages.changes import REQUEUE
+from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow
+from django_outbox.operations.monitoring.stats import (
     FailureGroup,
     Minute,
     RelaySeen,
     Stats,
     published_by_minute,
 )
-from django_outbox.operations.status import collect_status
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.routing import EVERY_TOPIC
 from django_outbox.times import in_words, local
 

@@ -40,10 +40,10 @@ from django_outbox.models import AuditEntry
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited, described
 from django_outbox.operations.bulk import SELECTION, Step
-from django_outbox.operations.dead_letter_queues import ON_BROKER
-from django_outbox.operations.dead_letter_stores import AllDeadLetters
-from django_outbox.operations.dead_letters import FoundLetters, Group, content, shortfall
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.dead_letters.actions import FoundLetters, Group, content, shortfall
+from django_outbox.operations.dead_letters.queues import ON_BROKER
+from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.messages.selection import Selection
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.models import AuditOutcome, Destination, DestinationKind
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.operations.dead_deliveries import queue_of
+from django_outbox.operations.dead_letters.deliveries import queue_of
 from django_outbox.operations.stored_consumers import (
     RemovalRefused,
     Stored,

@@ -41,10 +41,9 @@ from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.operations.causation import cause_of, caused_by
-from django_outbox.operations.index_tags import tags_to_search
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.states import (
+from django_outbox.operations.messages.causation import cause_of, caused_by
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import (
     MessageState,
     blocked_by,
     is_postponed,
@@ -52,7 +51,8 @@ from django_outbox.operations.states import (
     waiting_behind,
     with_state,
 )
-from django_outbox.operations.story import Progress, Receiver, story_of
+from django_outbox.operations.messages.story import Progress, Receiver, story_of
+from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.routing import Kind
 from django_outbox.times import as_element, in_words
 

@@ -21,9 +21,9 @@ from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.diagnoses import Button
-from django_outbox.operations.pause_status import other_pauses, pause_warnings
-from django_outbox.operations.pause_targets import broker_queues
 from django_outbox.operations.pauses import NAME_LENGTH, TEXT_LENGTH, active_pauses, pause, resume
+from django_outbox.operations.pauses.status import other_pauses, pause_warnings
+from django_outbox.operations.pauses.targets import broker_queues
 from django_outbox.times import as_element
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.dead_letters import read
-from django_outbox.operations.story import Progress, Receiver, Story
+from django_outbox.operations.dead_letters.actions import read
+from django_outbox.operations.messages.story import Progress, Receiver, Story
 
 _KINDS = {
     "publisher": gettext_lazy("Publisher"),

@@ -9,7 +9,7 @@ from celery import bootsteps
 from django.utils.module_loading import import_string
 
 #: Imported by name, because it belongs to a higher layer of this package.
-_MOVING: Final = "django_outbox.operations.dead_letter_mover.moving_in_background"
+_MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"
 _STOP: Final = "django_outbox.relay.process.Stop"
 
 

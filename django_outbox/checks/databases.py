@@ -19,7 +19,7 @@ from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.models import OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
-from django_outbox.operations.stats import collect_stats
+from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.times import in_words
 
 # Checks that the outbox's database exists, is supported and also holds the project's models. They

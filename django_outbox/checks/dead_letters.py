@@ -8,7 +8,7 @@ from typing import Any
 from django.core import checks
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.operations.dead_letter_queues import dead_letter_queues, keeps_in_table
+from django_outbox.operations.dead_letters.queues import dead_letter_queues, keeps_in_table
 from django_outbox.publishers.registry import all_brokers
 
 

@@ -20,7 +20,7 @@ from django_outbox.deliveries.destinations import (
     unstored_patterns,
 )
 from django_outbox.models import DestinationKind
-from django_outbox.operations.dead_deliveries import queue_of
+from django_outbox.operations.dead_letters.deliveries import queue_of
 from django_outbox.operations.stored_consumers import Stored, older_relays, stored_destinations
 
 

@@ -22,7 +22,7 @@ from django_outbox.event_types.registry import (
     event_types_of,
     version_after_upcasting,
 )
-from django_outbox.operations.index_tags import event_types_with_stale_tags
+from django_outbox.operations.personal_data.index_tags import event_types_with_stale_tags
 
 
 def check_typed_consumers(**kwargs: Any) -> Iterator[CheckMessage]:

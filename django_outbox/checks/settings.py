@@ -35,7 +35,7 @@ from django_outbox.event_types.schemas import CompiledSchema
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.operations.archive import configured_archive
 from django_outbox.operations.debezium import connector_target
-from django_outbox.operations.topics import Gap, all_bindings, dead_ends
+from django_outbox.operations.monitoring.topics import Gap, all_bindings, dead_ends
 from django_outbox.policies import PublisherConfig
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import (

@@ -27,10 +27,10 @@ from django_outbox.logs import messages_in_words
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import Status
 from django_outbox.operations.audit import audited, described
-from django_outbox.operations.changes import Action, Changed, Progress
-from django_outbox.operations.dead_deliveries import DeadDeliveries
-from django_outbox.operations.search import Search
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.messages.changes import Action, Changed, Progress
+from django_outbox.operations.messages.search import Search
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.routing import pattern_regex
 from django_outbox.times import moment_or_age
 

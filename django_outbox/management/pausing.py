@@ -21,8 +21,8 @@ from django_outbox.management.arguments import (
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor
-from django_outbox.operations.pause_status import other_pauses
 from django_outbox.operations.pauses import active_pauses
+from django_outbox.operations.pauses.status import other_pauses
 from django_outbox.times import with_zone
 
 

@@ -26,8 +26,8 @@ from django_outbox.encryption.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.prune import register_expired
-from django_outbox.operations.selection import Selection
 from django_outbox.tenants import current_tenant, sharing_tenant
 from django_outbox.text import printable, shortened
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from django_outbox.operations import changes
-from django_outbox.operations.changes import CHUNK, Messages, Progress
+from django_outbox.operations.messages import changes
+from django_outbox.operations.messages.changes import CHUNK, Messages, Progress
 
 __all__ = ["requeue"]
 

@@ -17,7 +17,7 @@ from django_outbox.models import (
     DestinationKind,
     RelayProcess,
 )
-from django_outbox.operations.changes import CHUNK
+from django_outbox.operations.messages.changes import CHUNK
 
 _FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
 

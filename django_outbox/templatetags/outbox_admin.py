@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from django_outbox.times import as_element, in_words
 
 if TYPE_CHECKING:
-    from django_outbox.operations.figures import Count
+    from django_outbox.operations.monitoring.figures import Count
 
 register = template.Library()
 register.filter("outbox_time", as_element)

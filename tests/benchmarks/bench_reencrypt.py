@@ -30,7 +30,7 @@ from django_outbox.encryption.bulk_update import Change, update_rows
 from django_outbox.encryption.keyrings import Key, KeyState, entry_of
 from django_outbox.event_types import event_type
 from django_outbox.models import OutboxMessage
-from django_outbox.operations import reencryption
+from django_outbox.operations.personal_data import reencryption
 from tests.encryptionapp.models import Customer
 
 KEYS = {kid: os.urandom(32) for kid in ("old", "new", "index")}

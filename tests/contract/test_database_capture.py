@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.exceptions import InvalidSchedule
 from django_outbox.models import CapturedMessage, OutboxMessage
-from django_outbox.operations.changes import replay
+from django_outbox.operations.messages.changes import replay
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE

@@ -11,10 +11,11 @@ from django_outbox.consumers.registry import Mode
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.models import Delivery, Destination, OutboxMessage
-from django_outbox.operations import changes, dead_deliveries
 from django_outbox.operations import prune as pruning
+from django_outbox.operations.dead_letters import deliveries as dead_deliveries
+from django_outbox.operations.messages import changes
+from django_outbox.operations.messages.replay_to_consumer import messages_of
 from django_outbox.operations.prune import prune
-from django_outbox.operations.replay_to_consumer import messages_of
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to

@@ -11,7 +11,7 @@ from django_outbox.batches import Retry
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
 from django_outbox.models import MessageKey, OutboxMessage
-from django_outbox.operations import changes
+from django_outbox.operations.messages import changes
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.routing import NO_TOPIC
 from tests.conftest import EVERY_DATABASE

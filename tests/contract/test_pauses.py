@@ -14,10 +14,10 @@ from django_outbox.batches import Released, Retry
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessage, Pause
-from django_outbox.operations import changes
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.messages import changes
+from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.pauses import active_pauses, pause, resume
-from django_outbox.operations.stats import collect_stats
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop

@@ -18,7 +18,7 @@ from django_outbox.batches import Dead, Published, Released, Retry
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import DuplicateMessageId, InvalidPayload
 from django_outbox.models import MessageKey, OutboxMessage
-from django_outbox.operations.changes import replay, requeue
+from django_outbox.operations.messages.changes import replay, requeue
 from django_outbox.operations.prune import prune
 from tests.conftest import EVERY_DATABASE
 from tests.support.rows import LIMITS, statements

@@ -10,7 +10,7 @@ from django.contrib import admin
 from django_outbox.admin import OutboxMessageAdmin, actions, dashboard, lists
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.models import ExternalCall, OutboxMessage
-from django_outbox.operations.changes import CHUNK
+from django_outbox.operations.messages.changes import CHUNK
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/admin.md").read_text("utf-8")
 

@@ -13,7 +13,7 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_outbox import enqueue
-from django_outbox.operations.states import MessageState
+from django_outbox.operations.messages.states import MessageState
 from tests.support.plants import Plant, plant
 from tests.support.workers import Workers, workers
 from tests.testapp.models import LedgerEntry

@@ -29,8 +29,8 @@ from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import CONSUMER_SILENCE, SILENCE, ConsumerProcess, RelayProcess
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
-from django_outbox.operations.flow import FlowRow
-from django_outbox.operations.status import collect_status
+from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.support import services
 from tests.support.plants import plant

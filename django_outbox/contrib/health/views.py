@@ -14,8 +14,8 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions, temporary_connection
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
-from django_outbox.operations.stats import Stats, collect_stats
-from django_outbox.operations.status import collect_status
+from django_outbox.operations.monitoring.stats import Stats, collect_stats
+from django_outbox.operations.monitoring.status import collect_status
 
 #: The codes of the problems that fail the health check by default, in the order in which the
 #: response lists them.

@@ -8,10 +8,10 @@ from datetime import UTC, datetime, timedelta
 
 from django_outbox.conf import outbox_settings
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
-from django_outbox.operations.extensions import Gauge, extensions
-from django_outbox.operations.figures import Count, in_seconds
-from django_outbox.operations.flow import FlowRow
-from django_outbox.operations.stats import OpenCalls, Stats
+from django_outbox.operations.monitoring.extensions import Gauge, extensions
+from django_outbox.operations.monitoring.figures import Count, in_seconds
+from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.stats import OpenCalls, Stats
 
 
 def gauges(stats: Stats) -> Iterator[Gauge]:

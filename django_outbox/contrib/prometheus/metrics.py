@@ -40,8 +40,8 @@ from django_outbox.observers import (
     add_observer,
     remove_observer,
 )
-from django_outbox.operations import extensions
-from django_outbox.operations.status import collect_status
+from django_outbox.operations.monitoring import extensions
+from django_outbox.operations.monitoring.status import collect_status
 
 logger = logging.getLogger("django_outbox.contrib.prometheus.metrics")
 

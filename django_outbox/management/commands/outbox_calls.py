@@ -17,8 +17,8 @@ from django_outbox.management.arguments import (
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditEntry, AuditOutcome, ExternalCall, ExternalCallQuerySet
 from django_outbox.operations.audit import audited
-from django_outbox.operations.dead_letters import shortfall
-from django_outbox.operations.dead_letters_of_calls import requeue_for, resolution
+from django_outbox.operations.dead_letters.actions import shortfall
+from django_outbox.operations.dead_letters.calls import requeue_for, resolution
 from django_outbox.times import shown
 
 #: The maximum number of requests that are listed for each database, oldest first.

@@ -40,7 +40,7 @@ from django_outbox.management.process import (
     positive,
     task_consumer,
 )
-from django_outbox.operations.dead_letter_mover import movers
+from django_outbox.operations.dead_letters.mover import movers
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import LivenessFile

@@ -23,7 +23,7 @@ from django_outbox.management.arguments import (
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import DestinationKind
 from django_outbox.operations.audit import audited
-from django_outbox.operations.dead_deliveries import queue_of
+from django_outbox.operations.dead_letters.deliveries import queue_of
 from django_outbox.operations.stored_consumers import (
     Stored,
     check_pattern_removal,

@@ -27,17 +27,21 @@ from django_outbox.management.arguments import (
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import audited, described
-from django_outbox.operations.dead_letter_mover import move_queue, problem_of
-from django_outbox.operations.dead_letter_queues import IN_TABLE, dead_letter_queues, keeps_in_table
-from django_outbox.operations.dead_letter_stores import AllDeadLetters
-from django_outbox.operations.dead_letters import (
+from django_outbox.operations.dead_letters.actions import (
     FoundLetters,
     SearchableStore,
     content,
     dead_letters,
     shortfall,
 )
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.dead_letters.mover import move_queue, problem_of
+from django_outbox.operations.dead_letters.queues import (
+    IN_TABLE,
+    dead_letter_queues,
+    keeps_in_table,
+)
+from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.times import in_words, shown
 
 #: How many ids are listed for each reason and topic. ``-v 2`` lists all that were read.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from django_outbox.management.arguments import ActionCommand
-from django_outbox.operations.changes import DISCARD
+from django_outbox.operations.messages.changes import DISCARD
 
 
 class Command(ActionCommand):

@@ -9,8 +9,8 @@ from django.core.management.base import CommandError
 
 from django_outbox.management.pausing import PauseCommand
 from django_outbox.operations.audit import Actor
-from django_outbox.operations.pause_status import pause_warnings
 from django_outbox.operations.pauses import pause
+from django_outbox.operations.pauses.status import pause_warnings
 from django_outbox.times import duration, moment_or_age, with_zone
 
 

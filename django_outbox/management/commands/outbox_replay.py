@@ -11,14 +11,14 @@ from django.db.models import Q
 
 from django_outbox.consumers.registry import consumer_named
 from django_outbox.management.arguments import ActionCommand, MessageGroup, outbox_errors_in_words
-from django_outbox.operations.changes import REPLAY, Changed, Progress
-from django_outbox.operations.replay_to_consumer import (
+from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
+from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     kinds_for,
     replay_to_consumer,
 )
-from django_outbox.operations.search import Search
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.messages.search import Search
+from django_outbox.operations.messages.selection import Selection
 
 
 class Command(ActionCommand):

@@ -18,10 +18,10 @@ from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Level, diagnose, headline
-from django_outbox.operations.flow import FlowRow
-from django_outbox.operations.states import MessageState
-from django_outbox.operations.stats import FailureGroup, RelaySeen, Stats
-from django_outbox.operations.status import collect_status
+from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.stats import FailureGroup, RelaySeen, Stats
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.text import printable
 from django_outbox.times import duration, in_words, with_zone
 

@@ -14,7 +14,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditOutcome
 from django_outbox.operations.audit import audited
-from django_outbox.operations.topics import all_bindings, dead_ends
+from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import configured_brokers
 

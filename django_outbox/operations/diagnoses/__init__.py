@@ -14,8 +14,8 @@ from django.utils.translation import ngettext
 from django_outbox.conf import outbox_settings
 from django_outbox.operations.diagnoses import consuming, pauses, publishing
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
-from django_outbox.operations.extensions import extensions
-from django_outbox.operations.stats import Stats
+from django_outbox.operations.monitoring.extensions import extensions
+from django_outbox.operations.monitoring.stats import Stats
 
 __all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline"]
 

@@ -8,8 +8,8 @@ from datetime import timedelta
 from enum import StrEnum, auto
 from typing import Any, TypeAlias
 
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.stats import Stats
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.monitoring.stats import Stats
 
 
 class Level(StrEnum):

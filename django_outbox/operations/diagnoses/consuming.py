@@ -14,9 +14,15 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
-from django_outbox.operations.figures import Count
-from django_outbox.operations.flow import CONSUMER, PUBLISHER, QUEUE, ConsumerSeen, FlowRow
-from django_outbox.operations.stats import Stats
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import (
+    CONSUMER,
+    PUBLISHER,
+    QUEUE,
+    ConsumerSeen,
+    FlowRow,
+)
+from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.times import in_words, with_zone
 
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.

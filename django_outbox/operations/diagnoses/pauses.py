@@ -10,8 +10,8 @@ from django.utils.translation import gettext as _
 
 from django_outbox.models import PauseKind
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
-from django_outbox.operations.flow import QUEUE
-from django_outbox.operations.stats import PauseSeen, Stats
+from django_outbox.operations.monitoring.flow import QUEUE
+from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 from django_outbox.times import in_words, with_zone
 
 #: After this time, every worker that obeys a pause has left its queue, unless its handler is still running.

@@ -12,10 +12,10 @@ from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
-from django_outbox.operations.figures import Count
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.states import MessageState
-from django_outbox.operations.stats import Stats
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.times import in_words, with_zone
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)

@@ -14,8 +14,8 @@ from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import Delivery, DeliveryStatus, Destination
-from django_outbox.operations.figures import COUNTED, Count
-from django_outbox.operations.flow import FlowRow
+from django_outbox.operations.monitoring.figures import COUNTED, Count
+from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.webhooks.outgoing.models import KIND, Attempt
 
 #: The most attempts that are counted for the rates of the last minute.

@@ -13,7 +13,7 @@ from django_outbox.deliveries.runners import Runner, register_runner
 from django_outbox.encryption.locations import has_table
 from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.audit import name_actions
-from django_outbox.operations.extensions import add_extension
+from django_outbox.operations.monitoring.extensions import add_extension
 from django_outbox.operations.prune import register_expired
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import checks, health_events

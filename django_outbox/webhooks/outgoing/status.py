@@ -16,8 +16,8 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
 from django_outbox.encryption.locations import has_table
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
-from django_outbox.operations.extensions import Gauge, StatusExtension
-from django_outbox.operations.stats import Stats
+from django_outbox.operations.monitoring.extensions import Gauge, StatusExtension
+from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.times import in_words
 from django_outbox.webhooks.outgoing.flow import flow_row
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState

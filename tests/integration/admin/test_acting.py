@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from django_outbox.admin.actions import ACTIONS, Chosen, preview
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.changes import Action, Changed
+from django_outbox.operations.messages.changes import Action, Changed
 from django_outbox.routing import Kind
 from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, hours, in_flight, make, to_the_end
@@ -186,7 +186,7 @@ def test_what_cannot_be_noted_down_does_not_happen(browse, monkeypatch):
 
 @everywhere
 def test_everything_that_matches_is_what_the_filter_shows(browse, monkeypatch):
-    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
+    monkeypatch.setattr("django_outbox.operations.messages.search.ROWS_PER_QUERY", 2)
     mine = [make(topic="invoice.issued", last_error="nack") for _ in range(5)]
     other = make(topic="order.placed", last_error="nack")
     client = browse("view", "requeue", name="ayse")

@@ -9,8 +9,8 @@ from django.utils import timezone
 
 from django_outbox.models import AuditEntry
 from django_outbox.operations.audit import audited, entries
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.prune import prune
-from django_outbox.operations.selection import Selection
 from tests.integration.admin.conftest import hours, make
 from tests.support.tenants import HOOK, tenant
 

@@ -13,10 +13,10 @@ from django.utils import timezone
 from django_outbox.admin import actions, bulk
 from django_outbox.models import AuditEntry, OutboxMessage, Status
 from django_outbox.operations.bulk import Step
-from django_outbox.operations.changes import Action
+from django_outbox.operations.messages.changes import Action
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.prune import prune
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.states import MessageState
 from tests.integration.admin.conftest import LIST, hours, make, to_the_end
 from tests.integration.admin.test_acting import confirm, everything, everywhere
 

@@ -19,8 +19,8 @@ from prometheus_client import CollectorRegistry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.models import CallState, ExternalCall, OutboxMessage, RelayProcess, Status
-from django_outbox.operations import stats
-from django_outbox.operations.states import blocking_the_oldest
+from django_outbox.operations.messages.states import blocking_the_oldest
+from django_outbox.operations.monitoring import stats
 from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, hours, in_flight, make, one_in_every_state
 from tests.support.bulk_rows import fill
@@ -95,7 +95,7 @@ def test_without_a_relay_it_says_what_to_start(browse):
 
 def test_more_than_are_counted_are_not_told_more_exactly(browse, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 2)
-    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 2)
+    monkeypatch.setattr("django_outbox.operations.monitoring.figures.COUNTED", 2)
     for _ in range(3):
         make(Status.PENDING)
     page = browse("view").get(DASHBOARD)

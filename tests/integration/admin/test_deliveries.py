@@ -9,8 +9,8 @@ from django_outbox.admin import bulk
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption import rotation
 from django_outbox.models import AuditEntry, Destination
-from django_outbox.operations import dead_deliveries
-from django_outbox.operations.reencryption import PayloadSource
+from django_outbox.operations.dead_letters import deliveries as dead_deliveries
+from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import NAME, to_the_end
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to

@@ -16,8 +16,8 @@ from django.test import Client
 from django_outbox.admin import lists
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
-from django_outbox.operations import search, states
-from django_outbox.operations.states import MessageState
+from django_outbox.operations.messages import search, states
+from django_outbox.operations.messages.states import MessageState
 from tests.integration.admin.conftest import LIST
 from tests.support.bulk_rows import fill, text
 

@@ -110,7 +110,7 @@ def test_a_dead_message_that_blocks_is_named(browse, outbox_settings):
 
 
 def test_more_pending_messages_than_are_looked_through_give_the_least(browse, monkeypatch):
-    monkeypatch.setattr("django_outbox.operations.states.COUNTED_AMONG", 2)
+    monkeypatch.setattr("django_outbox.operations.messages.states.COUNTED_AMONG", 2)
     mine = {"aggregate_type": "invoice", "aggregate_id": "7"}
     head = make(**mine)
     for _ in range(4):

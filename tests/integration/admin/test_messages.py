@@ -137,8 +137,8 @@ def test_a_table_beyond_the_cap_is_counted_up_to_it(browse, monkeypatch):
 
 @everywhere
 def test_a_filter_looks_through_every_message_range_by_range(browse, monkeypatch):
-    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
-    monkeypatch.setattr("django_outbox.operations.search.AT_ONCE", 2)
+    monkeypatch.setattr("django_outbox.operations.messages.search.ROWS_PER_QUERY", 2)
+    monkeypatch.setattr("django_outbox.operations.messages.search.AT_ONCE", 2)
     old = timezone.now() - hours(48)
     make(Status.PUBLISHED, topic="a.old", created_at=old)
     make(Status.DEAD, topic="a.dead", last_error="nack", created_at=old)
@@ -159,7 +159,7 @@ def test_a_search_that_ends_early_says_so_and_leads_further(browse, monkeypatch)
     for number in range(6):
         make(Status.PUBLISHED, topic=f"invoice.no{number}")
     client = browse("view", "replay")
-    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
+    monkeypatch.setattr("django_outbox.operations.messages.search.ROWS_PER_QUERY", 2)
     monkeypatch.setattr("django_outbox.admin.lists.SECONDS", 0)
     found, query = [], "?state=published&topic=invoice.*"
     while query:

@@ -23,14 +23,14 @@ from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.error_details import MAX_TRACEBACK
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Status, StoredFailure
-from django_outbox.operations import causation
-from django_outbox.operations.dead_letter_mover import move_queue
-from django_outbox.operations.dead_letter_queues import dead_letter_queues
-from django_outbox.operations.dead_letter_table import DeadLetterTable
+from django_outbox.operations.dead_letters.mover import move_queue
+from django_outbox.operations.dead_letters.queues import dead_letter_queues
+from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.messages import causation
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.story import as_received, story_of
 from django_outbox.operations.prune import prune
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.states import with_state
-from django_outbox.operations.story import as_received, story_of
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB

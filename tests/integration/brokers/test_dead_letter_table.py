@@ -15,15 +15,16 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.models import StoredDeadLetter
-from django_outbox.operations import dead_letter_mover, dead_letter_table
-from django_outbox.operations.dead_letter_content import raw_in
-from django_outbox.operations.dead_letter_mover import move_queue, moving_in_background
-from django_outbox.operations.dead_letter_queues import dead_letter_queues
-from django_outbox.operations.dead_letter_table import DeadLetterTable
+from django_outbox.operations.dead_letters import mover as dead_letter_mover
+from django_outbox.operations.dead_letters import table as dead_letter_table
+from django_outbox.operations.dead_letters.content import raw_in
+from django_outbox.operations.dead_letters.mover import move_queue, moving_in_background
+from django_outbox.operations.dead_letters.queues import dead_letter_queues
+from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.status import collect_status
 from django_outbox.rabbitmq.subscription import Delivery
 from django_outbox.relay.process import Stop
 from tests.conftest import WITH_MONGODB

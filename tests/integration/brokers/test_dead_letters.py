@@ -23,7 +23,7 @@ from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import RejectMessage
-from django_outbox.operations.dead_letters import dead_letters
+from django_outbox.operations.dead_letters.actions import dead_letters
 from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.rabbitmq.management import read_delivery_limit
 from tests.support.journeys import consume

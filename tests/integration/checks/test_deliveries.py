@@ -9,7 +9,7 @@ from django_outbox.consumers.registry import register_declared
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.models import RelayProcess
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.stats import collect_stats
+from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.relay.loop import Relay
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed
 

@@ -9,7 +9,7 @@ pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.kafka.options import GroupQueue, valid_options
 from django_outbox.kafka.source import KafkaSource
-from django_outbox.operations.backlog import read_brokers
+from django_outbox.operations.monitoring.backlog import read_brokers
 from tests.support.ports import free_port
 
 CHECK_IDS = ("django_outbox.W075", "django_outbox.W076", "django_outbox.W077")

@@ -17,7 +17,7 @@ from django.db import connection, transaction
 from django_outbox.batches import Batch, Limits, Published
 from django_outbox.databases import Database, base, mysql, postgresql
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.changes import discard, requeue
+from django_outbox.operations.messages.changes import discard, requeue
 from tests.support.isolation import isolation
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere

@@ -19,9 +19,9 @@ from django_outbox.databases import Database
 from django_outbox.databases.errors import is_disconnect, is_transient
 from django_outbox.exceptions import EffectUndone, NotInTransaction
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from django_outbox.operations.changes import discard, replay, requeue
+from django_outbox.operations.messages.changes import discard, replay, requeue
+from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
-from django_outbox.operations.stats import collect_stats
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from tests.support.mongodb import another_server

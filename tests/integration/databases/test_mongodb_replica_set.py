@@ -15,10 +15,10 @@ from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.policy import Failure
 from django_outbox.databases.errors import is_disconnect
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from django_outbox.operations.changes import discard, replay, requeue
+from django_outbox.operations.messages.changes import discard, replay, requeue
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.stats import collect_stats
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from tests.support.mongodb import failing, with_options

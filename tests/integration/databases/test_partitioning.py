@@ -21,8 +21,8 @@ from django_outbox.databases.partitioning import (
 )
 from django_outbox.exceptions import DuplicateMessageId
 from django_outbox.models import OutboxMessage, Status
+from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
-from django_outbox.operations.stats import collect_stats
 from django_outbox.relay import health
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop

@@ -14,9 +14,9 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessage, TaskRun
-from django_outbox.operations.changes import discard, requeue
+from django_outbox.operations.messages.changes import discard, requeue
+from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.operations.prune import prune
-from django_outbox.operations.reencryption import PayloadSource
 from tests.integration.django_tasks import tasks
 from tests.integration.django_tasks.tasks import FAILED, READY, SUCCESSFUL
 from tests.support.journeys import relay_all

@@ -37,7 +37,7 @@ from django_outbox.event_types.reading import read_message
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.archive import ArchiveInUse, JsonLinesArchive
-from django_outbox.operations.erasure import LeftoverSource
+from django_outbox.operations.personal_data.erasure import LeftoverSource
 from django_outbox.webhooks.outgoing.payloads import body_builder
 from tests.integration.encryption.conftest import entry, put_stored, stored
 from tests.integration.erasure.conftest import (

@@ -23,10 +23,10 @@ from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import InvalidIdentifier, InvalidSequence
 from django_outbox.models import OutboxMessage, Status, TaskRun
-from django_outbox.operations import reencryption
-from django_outbox.operations.index_tags import tags_to_search
-from django_outbox.operations.reencryption import PayloadSource
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.personal_data import reencryption
+from django_outbox.operations.personal_data.index_tags import tags_to_search
+from django_outbox.operations.personal_data.reencryption import PayloadSource
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.event_types.test_sealing import handled, travelled
 from tests.support.isolation import isolation

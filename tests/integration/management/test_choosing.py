@@ -14,7 +14,7 @@ from django.utils import timezone
 from django_outbox.management import arguments
 from django_outbox.management.commands import outbox_requeue
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations import changes
+from django_outbox.operations.messages import changes
 from tests.support.bulk_rows import fill
 from tests.support.stored import AN_HOUR, backing_off, in_flight, scheduled, stored
 

@@ -16,9 +16,9 @@ from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations import prune as pruning
 from django_outbox.operations.archive import ArchivedMessage
-from django_outbox.operations.changes import replay
+from django_outbox.operations.messages.changes import replay
+from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.prune import prune
-from django_outbox.operations.selection import every_message
 from tests.conftest import EVERY_DATABASE
 from tests.support.stored import stored
 

@@ -4,8 +4,8 @@ import pytest
 
 from django_outbox.batches import Published
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.changes import discard
-from django_outbox.operations.selection import every_message
+from django_outbox.operations.messages.changes import discard
+from django_outbox.operations.messages.selection import every_message
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE

@@ -10,8 +10,8 @@ import pytest
 from django_outbox.databases import Database
 from django_outbox.databases.clock import read_clock
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations import stats
-from django_outbox.operations.stats import MINUTES, published_by_minute
+from django_outbox.operations.monitoring import stats
+from django_outbox.operations.monitoring.stats import MINUTES, published_by_minute
 from tests.conftest import EVERY_DATABASE
 
 everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)

@@ -13,9 +13,9 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status
-from django_outbox.operations.changes import discard
+from django_outbox.operations.messages.changes import discard
+from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.prune import prune
-from django_outbox.operations.selection import every_message
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE

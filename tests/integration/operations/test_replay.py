@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.changes import replay
-from django_outbox.operations.selection import every_message
+from django_outbox.operations.messages.changes import replay
+from django_outbox.operations.messages.selection import every_message
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE

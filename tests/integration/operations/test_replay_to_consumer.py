@@ -15,8 +15,8 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.replay_to_consumer import replay_to_consumer
-from django_outbox.operations.selection import every_message
+from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
+from django_outbox.operations.messages.selection import every_message
 from django_outbox.rabbitmq.subscription import Subscription
 from django_outbox.rabbitmq.topology import declare, read_topology
 from django_outbox.routing import Kind

@@ -8,9 +8,9 @@ import pytest
 from django.utils import timezone
 
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.changes import id_chunks
+from django_outbox.operations.messages.changes import id_chunks
+from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.requeue import requeue
-from django_outbox.operations.selection import every_message
 from tests.conftest import EVERY_DATABASE
 from tests.support.rows import LIMITS
 

@@ -6,8 +6,8 @@ import pytest
 from django.utils import timezone
 
 from django_outbox.models import Status
-from django_outbox.operations.search import rows_of_time
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.messages.search import rows_of_time
+from django_outbox.operations.messages.selection import Selection
 from tests.conftest import EVERY_DATABASE
 from tests.support.stored import AN_HOUR, stored
 
@@ -72,7 +72,7 @@ def test_a_description_names_what_was_given_and_no_persons_value():
 @everywhere
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_ids_of_a_time_are_found_whatever_use_tz_says(database, settings, monkeypatch, use_tz):
-    monkeypatch.setattr("django_outbox.operations.search.NEAR", 1)
+    monkeypatch.setattr("django_outbox.operations.messages.search.NEAR", 1)
     first, *_, last = [stored().pk for _ in range(8)]
     settings.USE_TZ = use_tz
     now = timezone.now()
@@ -86,7 +86,7 @@ def test_ids_of_a_time_are_found_whatever_use_tz_says(database, settings, monkey
 @everywhere
 def test_messages_are_changed_range_by_range_and_none_that_came_since(database, monkeypatch):
     """Ten million of them fit into no memory, and a replay that takes minutes catches up with no relay."""
-    monkeypatch.setattr("django_outbox.operations.search.ROWS_PER_QUERY", 2)
+    monkeypatch.setattr("django_outbox.operations.messages.search.ROWS_PER_QUERY", 2)
     ids = [stored(Status.PUBLISHED).pk for _ in range(5)]
     chunks = Selection(topics=("invoice.*",)).search().id_chunks(size=1_000)
     assert next(chunks) == ids[:2]

@@ -10,8 +10,8 @@ from django.utils import timezone
 
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import CallState, ExternalCall, OutboxMessage, RelayProcess, Status
-from django_outbox.operations import stats
-from django_outbox.operations.stats import Count, OpenCalls, collect_stats
+from django_outbox.operations.monitoring import stats
+from django_outbox.operations.monitoring.stats import Count, OpenCalls, collect_stats
 from tests.conftest import EVERY_DATABASE
 from tests.support.plans import explained
 from tests.support.stored import AN_HOUR, backing_off, lapsed, stored
@@ -53,7 +53,7 @@ def test_without_use_tz_relays_and_the_rate_go_by_the_databases_clock(database, 
 @everywhere
 def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 5)
-    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 5)
+    monkeypatch.setattr("django_outbox.operations.monitoring.figures.COUNTED", 5)
     for _ in range(12):
         stored(Status.PUBLISHED)
         stored(aggregate=("t", "1"))
@@ -70,7 +70,7 @@ def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
 @everywhere
 def test_at_most_ten_statements(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 1)
-    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 1)
+    monkeypatch.setattr("django_outbox.operations.monitoring.figures.COUNTED", 1)
     for status in [*Status, *Status]:
         stored(status)
     backing_off()

@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_outbox.databases import Database
 from django_outbox.databases.clock import sql_of_now
-from django_outbox.operations.stats import GROUPED, collect_stats
+from django_outbox.operations.monitoring.stats import GROUPED, collect_stats
 from tests.support.bulk_rows import fill, text
 from tests.support.plans import explained
 

@@ -25,20 +25,20 @@ from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.exceptions import RejectMessage
 from django_outbox.models import ConsumerProcess, Delivery, Destination, OutboxMessage, RelayProcess
-from django_outbox.operations import backlog, stats
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.changes import requeue
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
-from django_outbox.operations.extensions import (
+from django_outbox.operations.messages.changes import requeue
+from django_outbox.operations.monitoring import backlog, stats
+from django_outbox.operations.monitoring.extensions import (
     Gauge,
     StatusExtension,
     add_extension,
     remove_extension,
 )
-from django_outbox.operations.flow import FlowRow
+from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.stats import Count
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
-from django_outbox.operations.stats import Count
-from django_outbox.operations.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, browse, hours, make
@@ -124,7 +124,7 @@ def test_each_consumer_has_its_own_figures():
 
 def test_a_large_backlog_is_a_lower_bound_and_hides_no_other(monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 5)
-    monkeypatch.setattr("django_outbox.operations.figures.COUNTED", 5)
+    monkeypatch.setattr("django_outbox.operations.monitoring.figures.COUNTED", 5)
     deliver(number=20)
     deliver("mail", 2)
     assert [str(row.backlog) for row in collect_status().flow] == ["5+", "2"]

@@ -14,8 +14,8 @@ from django_outbox import webhooks
 from django_outbox.contrib import prometheus
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
-from django_outbox.operations.status import collect_status
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.models import Attempt, Endpoint

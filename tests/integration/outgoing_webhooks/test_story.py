@@ -1,7 +1,7 @@
 """A message's page shows the state at each webhook endpoint."""
 
 from django_outbox.models import OutboxMessage
-from django_outbox.operations import story as stories
+from django_outbox.operations.messages import story as stories
 from tests.support.stories import story
 from tests.support.webhooks import place, send
 

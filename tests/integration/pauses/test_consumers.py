@@ -15,9 +15,9 @@ from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_cons
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import ConsumerProcess, Delivery, OutboxMessage, Pause
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.pause_status import pause_warnings
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause, resume
-from django_outbox.operations.status import collect_status
+from django_outbox.operations.pauses.status import pause_warnings
 from django_outbox.publishers import locmem
 from django_outbox.publishers.registry import receiver_for
 from django_outbox.relay import on_commit

@@ -14,8 +14,8 @@ from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import AuditEntry, OutboxMessage, Pause, RelayProcess
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import active_pauses, pause
-from django_outbox.operations.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.support.deliveries import send
 

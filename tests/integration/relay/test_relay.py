@@ -19,9 +19,9 @@ from django_outbox.databases.claims import ALONE
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage, RelayProcess, Status
+from django_outbox.operations.messages.selection import every_message
+from django_outbox.operations.messages.states import blocked_by
 from django_outbox.operations.requeue import requeue
-from django_outbox.operations.selection import every_message
-from django_outbox.operations.states import blocked_by
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health, loop, publish
 from django_outbox.relay.loop import Relay

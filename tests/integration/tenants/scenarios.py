@@ -37,10 +37,10 @@ from django_outbox.models import (
     StoredResponse,
 )
 from django_outbox.operations.audit import audited, entries
-from django_outbox.operations.dead_letter_mover import move_queue
-from django_outbox.operations.dead_letter_queues import dead_letter_queues
-from django_outbox.operations.states import with_state
-from django_outbox.operations.story import story_of
+from django_outbox.operations.dead_letters.mover import move_queue
+from django_outbox.operations.dead_letters.queues import dead_letter_queues
+from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.story import story_of
 from django_outbox.publishers import locmem
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
 from tests.support.messages import received

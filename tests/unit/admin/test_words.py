@@ -10,7 +10,7 @@ import pytest
 from django_outbox.admin.dashboard import bars
 from django_outbox.causes import Cause
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.stats import Count, Minute
+from django_outbox.operations.monitoring.stats import Count, Minute
 from django_outbox.templatetags.outbox_admin import outbox_count
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from django_outbox.amqp import from_amqp
 from django_outbox.consumers.dead_letters import letter_of
-from django_outbox.operations.dead_letters import content
+from django_outbox.operations.dead_letters.actions import content
 from django_outbox.rabbitmq.dead_letters import limit_in_force
 from django_outbox.rabbitmq.topology import NO_LIMIT
 

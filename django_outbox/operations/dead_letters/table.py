@@ -29,14 +29,20 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.locations import has_table
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
-from django_outbox.operations.dead_letter_content import raw_in
-from django_outbox.operations.dead_letter_queues import (
+from django_outbox.operations.dead_letters.actions import (
+    GROUPS,
+    PAGE,
+    FoundLetters,
+    Group,
+    log_change,
+)
+from django_outbox.operations.dead_letters.content import raw_in
+from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
     dead_letter_queues,
     keeps_in_table,
 )
-from django_outbox.operations.dead_letters import GROUPS, PAGE, FoundLetters, Group, log_change
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.messages.selection import Selection
 
 #: The number of dead letters that are requeued or discarded in one step.
 STEP: Final = 200

@@ -30,9 +30,14 @@ from django_outbox.models import (
     Pause,
     RelayProcess,
 )
-from django_outbox.operations.figures import COUNTED, Count, in_seconds, missing_processes
-from django_outbox.operations.flow import ConsumerSeen, FlowRow
-from django_outbox.operations.states import MessageState, blocking_the_oldest
+from django_outbox.operations.messages.states import MessageState, blocking_the_oldest
+from django_outbox.operations.monitoring.figures import (
+    COUNTED,
+    Count,
+    in_seconds,
+    missing_processes,
+)
+from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow
 from django_outbox.pauses.messages import held_back, rows_of
 from django_outbox.routing import Kind, TopicSelection
 

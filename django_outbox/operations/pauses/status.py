@@ -7,9 +7,9 @@ from django.utils.translation import gettext as _
 from django_outbox.databases import outbox_alias
 from django_outbox.models import Pause
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
-from django_outbox.operations.extensions import extensions
+from django_outbox.operations.monitoring.extensions import extensions
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import older_relays
-from django_outbox.operations.status import collect_status
 
 
 def pause_warnings(stored: Pause) -> list[str]:

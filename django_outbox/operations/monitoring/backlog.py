@@ -25,10 +25,10 @@ from django_outbox.databases.parking import is_parked
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
-from django_outbox.operations import figures
-from django_outbox.operations.figures import Count
-from django_outbox.operations.flow import PUBLISHER, QUEUE, FlowRow
-from django_outbox.operations.stats import Stats
+from django_outbox.operations.monitoring import figures
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
+from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.routing import CELERY_TASKS
@@ -333,4 +333,4 @@ def _reset(*, setting: str, **kwargs: Any) -> None:
         close_monitors()
 
 
-setting_changed.connect(_reset, dispatch_uid="django_outbox.operations.backlog")
+setting_changed.connect(_reset, dispatch_uid="django_outbox.operations.monitoring.backlog")

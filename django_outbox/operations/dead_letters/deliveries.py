@@ -23,10 +23,16 @@ from django_outbox.models import (
     DestinationKind,
     OutboxMessage,
 )
-from django_outbox.operations.changes import CHUNK, discard_line
-from django_outbox.operations.dead_letters import GROUPS, PAGE, FoundLetters, Group, log_change
-from django_outbox.operations.replay_to_consumer import messages_of
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.dead_letters.actions import (
+    GROUPS,
+    PAGE,
+    FoundLetters,
+    Group,
+    log_change,
+)
+from django_outbox.operations.messages.changes import CHUNK, discard_line
+from django_outbox.operations.messages.replay_to_consumer import messages_of
+from django_outbox.operations.messages.selection import Selection
 
 
 @dataclass(frozen=True)

@@ -9,14 +9,14 @@ from typing import Final
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import DeadLetterStatus
-from django_outbox.operations.dead_letter_queues import IN_TABLE, keeps_in_table
-from django_outbox.operations.dead_letter_table import DeadLetterTable, expired
-from django_outbox.operations.extensions import StatusExtension, add_extension
-from django_outbox.operations.figures import Count
-from django_outbox.operations.flow import FlowRow
+from django_outbox.operations.dead_letters.queues import IN_TABLE, keeps_in_table
+from django_outbox.operations.dead_letters.table import DeadLetterTable, expired
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.monitoring.extensions import StatusExtension, add_extension
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.prune import register_expired
-from django_outbox.operations.selection import Selection
-from django_outbox.operations.stats import Stats
 
 #: The maximum number of stored dead letters that are counted for one queue. Only an index is read.
 COUNTED: Final = 100_000

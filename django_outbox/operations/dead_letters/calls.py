@@ -13,12 +13,12 @@ from django_outbox.consumers.dead_letters import Decision, Visit
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import ExternalCall
-from django_outbox.operations.dead_deliveries import DeadDeliveries
-from django_outbox.operations.dead_letter_queues import IN_TABLE, ON_BROKER, dead_letter_queues
-from django_outbox.operations.dead_letter_stores import AllDeadLetters
-from django_outbox.operations.dead_letter_table import DeadLetterTable
-from django_outbox.operations.dead_letters import SearchableStore
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.dead_letters.actions import SearchableStore
+from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER, dead_letter_queues
+from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.tenants import current_tenant, scoped_id
 
 #: The maximum number of (dead letter, tenant) combinations that are tried in one queue to find the

@@ -36,8 +36,8 @@ from django_outbox.exceptions import ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.archive import parts_by_size
-from django_outbox.operations.changes import CHUNK, Messages, Progress, id_chunks
-from django_outbox.operations.selection import every_message
+from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
+from django_outbox.operations.messages.selection import every_message
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for

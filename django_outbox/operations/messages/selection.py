@@ -18,9 +18,9 @@ from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.index_tags import has_one_of, stored_tags
-from django_outbox.operations.search import IndexRows, Match, Search, rows_of_time
-from django_outbox.operations.states import MessageState
+from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
+from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.personal_data.index_tags import has_one_of, stored_tags
 from django_outbox.routing import matches, pattern_regex
 from django_outbox.times import with_zone
 

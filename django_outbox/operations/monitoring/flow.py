@@ -16,7 +16,7 @@ from django.db import connections
 from django_outbox.consumers.activity import Report
 from django_outbox.databases.clock import as_moment
 from django_outbox.models import ConsumerProcess
-from django_outbox.operations.figures import MISSED, Count, in_seconds, missing_processes
+from django_outbox.operations.monitoring.figures import MISSED, Count, in_seconds, missing_processes
 
 #: The maximum number of consumer processes that are read, most recently seen first.
 _PROCESSES: Final = 500

@@ -39,8 +39,8 @@ from django_outbox.models import (
     StoredFailure,
     TaskRun,
 )
-from django_outbox.operations.dead_letter_table import DeadLetterTable
-from django_outbox.operations.states import MessageState, is_postponed, state_of
+from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
 from django_outbox.routing import Kind
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 

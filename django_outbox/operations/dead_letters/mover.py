@@ -29,13 +29,13 @@ from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, O
 from django_outbox.idempotency.sealing import verify_key
 from django_outbox.logs import class_name, messages_in_words
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
-from django_outbox.operations.dead_letter_content import content_of, encrypts
-from django_outbox.operations.dead_letter_queues import (
+from django_outbox.operations.dead_letters.actions import read
+from django_outbox.operations.dead_letters.content import content_of, encrypts
+from django_outbox.operations.dead_letters.queues import (
     DeadLetterQueue,
     dead_letter_queues,
     keeps_in_table,
 )
-from django_outbox.operations.dead_letters import read
 from django_outbox.tenants import TENANT_HEADER, tenant_of
 from django_outbox.text import printable, shortened
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from uuid import UUID
 
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.states import with_state
+from django_outbox.operations.messages.states import with_state
 
 #: The maximum number of rows that each query of the search for caused messages reads.
 WINDOW = 2_000

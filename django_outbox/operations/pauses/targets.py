@@ -17,7 +17,7 @@ from django_outbox.deliveries.destinations import has_deliveries, stored_consume
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind
-from django_outbox.operations.flow import consumer_processes
+from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.routing import Kind, Route, covers, may_subscribe, overlap, pattern_regex

@@ -54,8 +54,8 @@ from django_outbox.event_types.sealing import (
 from django_outbox.event_types.sensitive_fields import Member
 from django_outbox.messages import read_json
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLetter
-from django_outbox.operations.dead_letter_events import StoredEvent, stored_events
-from django_outbox.operations.story import as_received
+from django_outbox.operations.dead_letters.events import StoredEvent, stored_events
+from django_outbox.operations.messages.story import as_received
 from django_outbox.producer import enqueue
 from django_outbox.tenants import TENANT_HEADER
 from django_outbox.validation import byte_length, write_json

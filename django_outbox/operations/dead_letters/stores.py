@@ -9,10 +9,15 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
-from django_outbox.operations.dead_deliveries import DeadDeliveries
-from django_outbox.operations.dead_letter_queues import ON_BROKER, keeps_in_table
-from django_outbox.operations.dead_letter_table import DeadLetterTable
-from django_outbox.operations.dead_letters import REACH, BrokerQueues, SearchableStore, dead_letters
+from django_outbox.operations.dead_letters.actions import (
+    REACH,
+    BrokerQueues,
+    SearchableStore,
+    dead_letters,
+)
+from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.dead_letters.queues import ON_BROKER, keeps_in_table
+from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.publishers.registry import all_brokers
 
 

@@ -43,7 +43,7 @@ from django_outbox.models import (
     StoredFailure,
     StoredResponse,
 )
-from django_outbox.operations.dead_letter_content import content_of, encrypts, raw_in
+from django_outbox.operations.dead_letters.content import content_of, encrypts, raw_in
 
 #: The number of rows that one query reads, and the most values that are decrypted to test one key.
 #: It is small because responses can be large.

@@ -22,7 +22,7 @@ from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import messages_in_words
 from django_outbox.messages import Message, json_fault
-from django_outbox.operations.selection import Selection
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import configured_brokers
 from django_outbox.text import printable
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from django_outbox.operations.diagnoses.base import Diagnosis, Limits
-    from django_outbox.operations.stats import Stats
+    from django_outbox.operations.monitoring.stats import Stats
 
 
 @dataclass(frozen=True, slots=True)

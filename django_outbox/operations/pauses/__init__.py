@@ -15,7 +15,7 @@ from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, 
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.operations.pause_targets import held_topics
+from django_outbox.operations.pauses.targets import held_topics
 from django_outbox.pauses.state import delete_pauses
 from django_outbox.times import with_zone
 

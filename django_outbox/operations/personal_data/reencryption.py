@@ -46,7 +46,7 @@ from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
 from django_outbox.operations.archive import parts_by_size
-from django_outbox.operations.index_tags import has_stale_tag
+from django_outbox.operations.personal_data.index_tags import has_stale_tag
 from django_outbox.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))

@@ -8,17 +8,17 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import PauseKind
-from django_outbox.operations.backlog import delivery_rows, read_brokers
-from django_outbox.operations.extensions import extensions
-from django_outbox.operations.flow import (
+from django_outbox.operations.monitoring.backlog import delivery_rows, read_brokers
+from django_outbox.operations.monitoring.extensions import extensions
+from django_outbox.operations.monitoring.flow import (
     QUEUE,
     FlowRow,
     consumer_processes,
     reported_queues,
     with_reports,
 )
-from django_outbox.operations.pause_targets import broker_queues
-from django_outbox.operations.stats import PauseSeen, Stats, collect_stats
+from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
+from django_outbox.operations.pauses.targets import broker_queues
 
 
 def collect_status(*, database: str | None = None) -> Stats:

@@ -1,0 +1,1 @@
+"""Dead letters: where they are stored, and how operators list, requeue and discard them."""

@@ -1,0 +1,1 @@
+"""The statistics from which the dashboard, commands, health checks and metrics are made."""
