@@ -16,9 +16,9 @@ from django_outbox.context import current_context
 from django_outbox.databases import Database
 from django_outbox.databases.base import NewMessage
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
-from django_outbox.encryption.keyrings import Keyring
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.event_types.sealing import CONTENT
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.messages import HeaderValue, Message

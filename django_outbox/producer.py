@@ -28,11 +28,11 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, compat, database_for, outbox_alias
 from django_outbox.databases.base import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT, NewMessage
-from django_outbox.encryption import subject_keys
 from django_outbox.encryption.crypto import KEY_ID_LENGTH, SubjectSecret
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.jwe import WRAPPER
 from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import EventType
 from django_outbox.event_types.sealing import erased_members, seal_members, subject_in, tag_of

@@ -31,8 +31,8 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.errors import lost_connection
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.observers import carried_headers

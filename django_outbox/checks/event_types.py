@@ -15,8 +15,8 @@ from django.db import DatabaseError, transaction
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import outbox_alias
-from django_outbox.encryption.subject_keys import database_problem
 from django_outbox.encryption.subjects import topic_subjects
+from django_outbox.encryption.subjects.keys import database_problem
 from django_outbox.event_types.registry import (
     all_event_types,
     event_types_of,

@@ -32,7 +32,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import open_member, seal_member
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.error_details import full_traceback, shows_details
 from django_outbox.logs import class_name, raised_at
 from django_outbox.messages import Message
@@ -150,7 +150,7 @@ def _storable(row: StoredFailure, text: str, message: Message, alias: str) -> di
         return None
     if not has_keyring():
         return {"text": text} if shows_details() else None
-    from django_outbox.encryption.fingerprints import verify_for_writing  # It needs that app.
+    from django_outbox.encryption.keys.fingerprints import verify_for_writing  # It needs that app.
 
     try:
         verify_for_writing(keyring(), alias)

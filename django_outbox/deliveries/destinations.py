@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import Delivery, Destination, DestinationKind
 from django_outbox.routing import covers, may_subscribe, overlap

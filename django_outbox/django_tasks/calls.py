@@ -65,8 +65,8 @@ from django_outbox.encryption.exceptions import (
     is_about_erased,
     provider_outage,
 )
-from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.error_details import error_traceback
 from django_outbox.exceptions import InvalidKey, MessageInProgress, OutboxError, is_interrupt
 from django_outbox.keys import Key, KeyedResult, KeyOutcome

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from django_outbox.encryption.conf import keyring, reload_keyrings
     from django_outbox.encryption.erasure import begin_anew, erase, export_subject
     from django_outbox.encryption.field_types import EncryptedJSONField
-    from django_outbox.encryption.keyrings import parse_keyring
+    from django_outbox.encryption.keys.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
-    from django_outbox.encryption.subject_keys import is_erased
     from django_outbox.encryption.subjects import Erased, Subject
+    from django_outbox.encryption.subjects.keys import is_erased
     from django_outbox.encryption.typed_fields import (
         EncryptedBinaryField,
         EncryptedBooleanField,

@@ -13,10 +13,10 @@ from django.apps import apps
 from django.contrib import admin
 from django.db.models import Model, Q, QuerySet
 
-from django_outbox.encryption.erasure_admin import EraseMixin
-from django_outbox.encryption.key_admin import register
+from django_outbox.encryption.erasure.admin import EraseMixin
+from django_outbox.encryption.guards.queries import encrypted_field_at
+from django_outbox.encryption.keys.admin import register
 from django_outbox.encryption.normalisers import normalise
-from django_outbox.encryption.queries import encrypted_field_at
 
 __all__ = ["BlindSearchMixin", "EraseMixin", "register"]
 

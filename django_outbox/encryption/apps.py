@@ -22,19 +22,16 @@ class EncryptionConfig(AppConfig):
             autodetector,
             checks,
             debug,
-            decryptor_checks,
             erasure,
-            fingerprints,
-            key_checks,
-            ordering,
-            overwrites,
-            queries,
             rest_framework,
             rotation,
-            subject_checks,
-            subject_rotation,
-            uniqueness,
         )
+        from django_outbox.encryption.decryptors import checks as decryptor_checks
+        from django_outbox.encryption.guards import ordering, overwrites, queries, uniqueness
+        from django_outbox.encryption.keys import checks as key_checks
+        from django_outbox.encryption.keys import fingerprints
+        from django_outbox.encryption.subjects import checks as subject_checks
+        from django_outbox.encryption.subjects import rotation as subject_rotation
 
         autodetector.register()
         checks.register()
@@ -52,5 +49,5 @@ class EncryptionConfig(AppConfig):
         post_migrate.connect(
             fingerprints.record_after_migrate,
             sender=self,
-            dispatch_uid="django_outbox.encryption.fingerprints",
+            dispatch_uid="django_outbox.encryption.keys.fingerprints",
         )

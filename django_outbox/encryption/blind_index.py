@@ -22,10 +22,10 @@ from django.db.models.query_utils import DeferredAttribute
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
-from django_outbox.encryption.fingerprints import verify_for_searching, verify_for_writing
-from django_outbox.encryption.keyrings import Key, blind_tag
+from django_outbox.encryption.guards.queries import label_of
+from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
+from django_outbox.encryption.keys.keyrings import Key, blind_tag
 from django_outbox.encryption.normalisers import folds_case, normalise, pinned
-from django_outbox.encryption.queries import label_of
 
 
 class _TagOfSavedRow(DeferredAttribute):

@@ -20,23 +20,17 @@ from django.core.checks import CheckMessage
 from django.db import DatabaseError, connections, router, transaction
 from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
 
-from django_outbox.encryption import (
-    compat,
-    conf,
-    crypto,
-    fingerprints,
-    normalisers,
-    rotation,
-    subject_keys,
-)
+from django_outbox.encryption import compat, conf, crypto, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
-from django_outbox.encryption.key_report import find_unreadable
-from django_outbox.encryption.keyrings import Keyring, KeyState
+from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
+from django_outbox.encryption.keys import fingerprints
+from django_outbox.encryption.keys.keyrings import Keyring, KeyState
+from django_outbox.encryption.keys.report import find_unreadable
 from django_outbox.encryption.providers import FileKeys, load_topic_keys
-from django_outbox.encryption.queries import encrypted_field_at, label_of
 from django_outbox.encryption.rotation import FieldSource
+from django_outbox.encryption.subjects import keys as subject_keys
 
 
 def register() -> None:

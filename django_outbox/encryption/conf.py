@@ -19,13 +19,14 @@ from django.utils.module_loading import import_string
 
 from django_outbox.encryption.crypto import forget_ciphers
 from django_outbox.encryption.exceptions import EncryptionSettingsError, KeyringError
-from django_outbox.encryption.keyrings import (
+from django_outbox.encryption.keys.keyrings import (
     Key,
     Keyring,
     KeyState,
     forget_derived_keys,
     weakness,
 )
+from django_outbox.encryption.keys.reloading import LoadedKeys
 from django_outbox.encryption.kms import KeyService, WrappedKeys
 from django_outbox.encryption.providers import (
     KeyProvider,
@@ -34,7 +35,6 @@ from django_outbox.encryption.providers import (
     load_ring,
     load_topic_keys,
 )
-from django_outbox.encryption.reloading import LoadedKeys
 
 Keys = TypeVar("Keys")
 

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from django_outbox.encryption.exceptions import DecryptionFailed
 from django_outbox.encryption.jwe import decode_bytes, encode_bytes
-from django_outbox.encryption.keyrings import (
+from django_outbox.encryption.keys.keyrings import (
     KID_CHARACTERS,
     KID_LENGTH,
     Key,

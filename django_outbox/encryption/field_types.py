@@ -25,8 +25,8 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.fields import EncryptedField
+from django_outbox.encryption.guards.overwrites import has_mask
 from django_outbox.encryption.masking import MASK
-from django_outbox.encryption.overwrites import has_mask
 
 
 def _type_error(field: EncryptedField, expected: str, value: object) -> TypeError:

@@ -23,11 +23,12 @@ from django.db import DatabaseError, models
 from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.encryption import crypto, overwrites, subject_fields, subject_keys, uniqueness
+from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField, lookup_for
 from django_outbox.encryption.conf import allows_plaintext, encryption_settings, keyring
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.decryptors import Decryptor, checked_decryptors, decrypt_with
+from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
@@ -38,13 +39,14 @@ from django_outbox.encryption.exceptions import (
     SubjectErased,
     UnknownKey,
 )
-from django_outbox.encryption.fingerprints import (
+from django_outbox.encryption.guards import overwrites, uniqueness
+from django_outbox.encryption.guards.queries import EncryptedCol, expression_to_save, stored_text
+from django_outbox.encryption.keys.fingerprints import (
     key_problem,
     known_fingerprints,
     verify_for_writing,
 )
-from django_outbox.encryption.foreign_tokens import foreign_format
-from django_outbox.encryption.keyrings import Keyring
+from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.masking import (
     MASK,
     SavedMask,
@@ -55,9 +57,10 @@ from django_outbox.encryption.masking import (
     masking,
     must_open,
 )
-from django_outbox.encryption.queries import EncryptedCol, expression_to_save, stored_text
-from django_outbox.encryption.subject_fields import Owned
 from django_outbox.encryption.subjects import Erased, declaration
+from django_outbox.encryption.subjects import fields as subject_fields
+from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.fields import Owned
 
 logger = logging.getLogger("django_outbox.encryption")
 

@@ -41,7 +41,7 @@ from django_outbox.encryption.exceptions import (
     SubjectErased,
     UnknownKey,
 )
-from django_outbox.encryption.keyrings import (
+from django_outbox.encryption.keys.keyrings import (
     Key,
     Keyring,
     KeyState,

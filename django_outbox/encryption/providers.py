@@ -20,7 +20,13 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
 )
 from django_outbox.encryption.jwe import parse_jwks
-from django_outbox.encryption.keyrings import Key, Keyring, KeyState, key_from_text, parse_keyring
+from django_outbox.encryption.keys.keyrings import (
+    Key,
+    Keyring,
+    KeyState,
+    key_from_text,
+    parse_keyring,
+)
 
 Loaded = TypeVar("Loaded")
 

@@ -12,11 +12,17 @@ from typing import Any
 from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db.models import Model
 
-from django_outbox.encryption import compat, subject_fields
+from django_outbox.encryption import compat
+from django_outbox.encryption.guards.overwrites import refuse_mask, replacing
+from django_outbox.encryption.guards.uniqueness import (
+    UniqueRule,
+    is_duplicate,
+    rules_of,
+    rules_with,
+)
 from django_outbox.encryption.masking import ERASED_REFUSED, MASK, MASK_REFUSED, StoredValue
-from django_outbox.encryption.overwrites import refuse_mask, replacing
 from django_outbox.encryption.subjects import Erased
-from django_outbox.encryption.uniqueness import UniqueRule, is_duplicate, rules_of, rules_with
+from django_outbox.encryption.subjects import fields as subject_fields
 
 
 def install() -> None:

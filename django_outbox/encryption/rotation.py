@@ -37,8 +37,7 @@ from django.db.models import (
 from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import Exact
 
-from django_outbox.encryption import conf, crypto, fingerprints
-from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
+from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.exceptions import (
@@ -50,13 +49,15 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
 )
 from django_outbox.encryption.fields import EncryptedField, column_text, encrypted_fields
-from django_outbox.encryption.fingerprints import verify_for_writing
-from django_outbox.encryption.keyrings import KID_LENGTH, Key, KeyState
-from django_outbox.encryption.locations import all_rows, database_identity, databases_with
+from django_outbox.encryption.guards.queries import stored_text
+from django_outbox.encryption.keys import fingerprints
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.encryption.keys.keyrings import KID_LENGTH, Key, KeyState
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
-from django_outbox.encryption.queries import stored_text
-from django_outbox.encryption.survey import Survey, locations_of, survey
+from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
+from django_outbox.encryption.scanning.locations import all_rows, database_identity, databases_with
+from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
 
 # The interface of a source, and the data that it returns.
 

@@ -15,7 +15,6 @@ from functools import cached_property
 from typing import Any
 
 from django_outbox.conf import outbox_settings
-from django_outbox.encryption import subject_keys
 from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring, topic_keys
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
@@ -24,6 +23,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.jwe import WRAPPER, member_subject_key, wrap
 from django_outbox.encryption.subjects import Erased
+from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import (
     EventType,

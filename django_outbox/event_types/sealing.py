@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from django_outbox.encryption import subject_keys
 from django_outbox.encryption.conf import (
     INDEX,
     keyring,
@@ -30,7 +29,6 @@ from django_outbox.encryption.exceptions import (
     SubjectErased,
     UnknownKey,
 )
-from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import (
     WRAPPER,
     is_wrapper,
@@ -40,10 +38,12 @@ from django_outbox.encryption.jwe import (
     seal_member_for_subject,
     wrap,
 )
-from django_outbox.encryption.keyrings import Key, Keyring, blind_tag
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.encryption.keys.keyrings import Key, Keyring, blind_tag
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.normalisers import normalise
 from django_outbox.encryption.subjects import Erased, Subject
+from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.event_types.registry import UNSEALED_SECRETS, EventType, all_event_types
 from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember

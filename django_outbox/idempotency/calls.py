@@ -23,7 +23,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.encryption.locations import has_table, is_configured
+from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.error_details import error_summary
 from django_outbox.exceptions import (
     CallInProgress,

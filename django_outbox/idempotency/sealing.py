@@ -77,7 +77,7 @@ def verify_key(alias: str) -> None:
         raise ImproperlyConfiguredOutbox(
             "SEAL_RESPONSES and SEAL_OUTCOMES need 'django_outbox.encryption' in INSTALLED_APPS."
         )
-    from django_outbox.encryption.fingerprints import verify_for_writing  # It needs that app.
+    from django_outbox.encryption.keys.fingerprints import verify_for_writing  # It needs that app.
 
     verify_for_writing(keyring(), alias)
 

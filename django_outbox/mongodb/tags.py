@@ -13,7 +13,7 @@ from typing import Any
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.fields import EncryptedField
-from django_outbox.encryption.queries import literal_to_insert
+from django_outbox.encryption.guards.queries import literal_to_insert
 from django_outbox.mongodb import compat
 
 

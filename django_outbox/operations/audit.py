@@ -22,7 +22,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.audit import Report, action_starting
-from django_outbox.encryption.locations import has_table, is_configured
+from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome

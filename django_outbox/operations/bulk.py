@@ -17,7 +17,7 @@ from django.db import IntegrityError
 from django.db.models import F, Q, QuerySet
 
 from django_outbox.databases import outbox_alias
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, require_autocommit, storable

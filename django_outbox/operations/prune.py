@@ -28,7 +28,7 @@ from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
 from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.encryption.locations import (
+from django_outbox.encryption.scanning.locations import (
     database_identity,
     has_table,
     is_configured,

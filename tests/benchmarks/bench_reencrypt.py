@@ -26,8 +26,8 @@ from django.test.utils import setup_databases, teardown_databases
 
 from django_outbox import enqueue
 from django_outbox.encryption import rotation
-from django_outbox.encryption.bulk_update import Change, update_rows
-from django_outbox.encryption.keyrings import Key, KeyState, entry_of
+from django_outbox.encryption.keys.keyrings import Key, KeyState, entry_of
+from django_outbox.encryption.scanning.bulk_update import Change, update_rows
 from django_outbox.event_types import event_type
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.personal_data import reencryption

@@ -9,7 +9,7 @@ from django_outbox.contrib.health.views import HealthView
 site = admin.site
 if settings.SITE != "admin":
     from django_outbox.admin import register
-    from django_outbox.encryption.key_admin import register as register_keys
+    from django_outbox.encryption.keys.admin import register as register_keys
 
     site = admin.AdminSite(settings.SITE)
     register(site)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from django.conf import settings
 from django.test import override_settings
 
-from django_outbox.encryption.keyrings import Keyring
+from django_outbox.encryption.keys.keyrings import Keyring
 
 
 class UnreachableKeys:

@@ -8,7 +8,7 @@ from base64 import b64decode, b64encode
 from pathlib import Path
 from typing import Any
 
-from django_outbox.encryption.keyrings import without_invisible
+from django_outbox.encryption.keys.keyrings import without_invisible
 from django_outbox.encryption.kms.base import VendorService, Wrapped
 
 

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.jwe import decode_bytes, encode_bytes
-from django_outbox.encryption.keyrings import (
+from django_outbox.encryption.keys.keyrings import (
     KEY_BYTES,
     WRAPPED,
     Key,

@@ -23,7 +23,7 @@ from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.deliveries.runners import start_thread
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.idempotency.sealing import verify_key

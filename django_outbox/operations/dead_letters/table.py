@@ -26,7 +26,7 @@ from django_outbox.consumers.dead_letters import (
 )
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import (

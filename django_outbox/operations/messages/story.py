@@ -24,7 +24,7 @@ from django_outbox.databases import alias_for
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
 from django_outbox.models import (

@@ -24,8 +24,8 @@ from django_outbox.databases import database_for
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import member_kid
-from django_outbox.encryption.locations import all_rows, databases_with
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
+from django_outbox.encryption.scanning.locations import all_rows, databases_with
 from django_outbox.idempotency.calls import outcome_in
 from django_outbox.idempotency.sealing import (
     ENCRYPTED,

@@ -25,11 +25,10 @@ from django.utils.translation import gettext, gettext_lazy, gettext_noop
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.consumers.failures import forget_tracebacks
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.encryption import erasure, subject_keys
+from django_outbox.encryption import erasure
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.erasure_places import Erasure, Person
-from django_outbox.encryption.fingerprints import verify_for_writing
-from django_outbox.encryption.journal import in_tenant_if_known
+from django_outbox.encryption.erasure.journal import in_tenant_if_known
+from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.jwe import (
     WRAPPER,
     erased_member,
@@ -38,10 +37,12 @@ from django_outbox.encryption.jwe import (
     member_subject_key,
     wrap,
 )
-from django_outbox.encryption.locations import has_table, is_configured
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Census, Step, Task, register_source
-from django_outbox.encryption.subject_columns import may_be_of_other_tenant
+from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.subjects import Subject, topic_subjects
+from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.columns import may_be_of_other_tenant
 from django_outbox.event_types.registry import all_event_types, event_type, latest_version
 from django_outbox.event_types.schemas import member_at
 from django_outbox.event_types.sealing import (

@@ -22,10 +22,10 @@ from django.db.models import Q
 
 from django_outbox.encryption.conf import INDEX, keyring, keyring_if_configured
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.fingerprints import verify_for_searching
 from django_outbox.encryption.jwe import WRAPPER, member_place, open_member
+from django_outbox.encryption.keys.fingerprints import verify_for_searching
 from django_outbox.encryption.normalisers import casefold, nfkc, pinned
-from django_outbox.encryption.subject_keys import secret_reader
+from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import indexed_text, sealed_members, tag_under
 from django_outbox.models import OutboxMessage

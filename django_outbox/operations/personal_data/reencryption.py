@@ -22,10 +22,8 @@ from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.conf import INDEX, keyring
 from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound, SubjectErased
-from django_outbox.encryption.fingerprints import verify_for_writing
 from django_outbox.encryption.jwe import (
     WRAPPER,
     erased_member,
@@ -38,9 +36,11 @@ from django_outbox.encryption.jwe import (
     seal_member,
     wrap,
 )
-from django_outbox.encryption.locations import databases_with, has_table, is_configured
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
-from django_outbox.encryption.subject_keys import secret_reader
+from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
+from django_outbox.encryption.scanning.locations import databases_with, has_table, is_configured
+from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member

@@ -6,7 +6,7 @@ from django.core import checks
 from django.db.models import QuerySet
 
 from django_outbox.conf import derive_routes
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.event_types.reading import register_reader
 from django_outbox.operations.prune import register_expired
 from django_outbox.routing import INCOMING_WEBHOOKS

@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.conf import settings_problems
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.runners import Runner, register_runner
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.audit import name_actions
 from django_outbox.operations.monitoring.extensions import add_extension

@@ -14,7 +14,7 @@ from django.utils.translation import ngettext
 
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
-from django_outbox.encryption.locations import has_table
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.extensions import Gauge, StatusExtension
 from django_outbox.operations.monitoring.stats import Stats

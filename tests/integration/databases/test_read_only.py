@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 
 from django_outbox.databases import Database
-from django_outbox.encryption.locations import is_replica
+from django_outbox.encryption.scanning.locations import is_replica
 
 pytestmark = pytest.mark.parametrize("database", ["mysql"], indirect=True)
 

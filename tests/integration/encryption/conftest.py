@@ -15,9 +15,9 @@ from django.db import connection
 from django.db.models import Model
 
 from django_outbox.databases import Database
-from django_outbox.encryption.keyrings import Key, KeyState, entry_of
-from django_outbox.encryption.locations import databases_with
+from django_outbox.encryption.keys.keyrings import Key, KeyState, entry_of
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.scanning.locations import databases_with
 
 #: Random keys of this session, by id.
 SECRETS: dict[str, bytes] = {}

@@ -42,7 +42,7 @@ from django_outbox.encryption.checks import (
     check_stored,
 )
 from django_outbox.encryption.exceptions import KeyringError
-from django_outbox.encryption.keyrings import Keyring
+from django_outbox.encryption.keys.keyrings import Keyring
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, wrong_entry
 from tests.support.small_project import SmallProject

@@ -16,7 +16,7 @@ from django.db import connections
 from django_outbox.encryption import jwe, keyring, parse_keyring, rotation, stored_values
 from django_outbox.encryption.checks import check_fingerprints
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.keyrings import weakness
+from django_outbox.encryption.keys.keyrings import weakness
 from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 

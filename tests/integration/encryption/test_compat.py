@@ -24,8 +24,9 @@ from django.db.models.sql.subqueries import UpdateQuery
 from django.forms import inlineformset_factory
 from django.utils.module_loading import import_string
 
-from django_outbox.encryption import compat, queries
+from django_outbox.encryption import compat
 from django_outbox.encryption.autodetector import Autodetector
+from django_outbox.encryption.guards import queries
 from tests.encryptionapp.models import Customer, Order
 
 

@@ -22,7 +22,7 @@ from django.views.debug import ExceptionReporter
 
 from django_outbox.encryption import debug, keyring, parse_keyring
 from django_outbox.encryption.debug import MaskingReporterFilter
-from django_outbox.encryption.keyrings import Keyring
+from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.masking import MASK
 from tests.conftest import EVERY_DATABASE
 from tests.encryptionapp.models import Customer, Everything

@@ -10,8 +10,9 @@ import pytest
 from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
 
-from django_outbox.encryption import fingerprints, keyring
+from django_outbox.encryption import keyring
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
+from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.models import KeyFingerprint
 from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer

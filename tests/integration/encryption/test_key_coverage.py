@@ -9,8 +9,9 @@ from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
 
 from django_outbox import enqueue
-from django_outbox.encryption import fingerprints, rotation
+from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
+from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.event_types.registry import event_type, forget_event_type
 from tests.encryptionapp.models import Customer

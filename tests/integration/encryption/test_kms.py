@@ -17,10 +17,11 @@ from django.core.management import CommandError, call_command
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.delivery import deliver
 from django_outbox.consumers.policy import Postpone
-from django_outbox.encryption import conf, crypto, fingerprints, keyring, reload_keyrings, reloading
+from django_outbox.encryption import conf, crypto, keyring, reload_keyrings
 from django_outbox.encryption.exceptions import KeyringError, provider_outage
 from django_outbox.encryption.jwe import encode_bytes
-from django_outbox.encryption.keyrings import parse_keyring
+from django_outbox.encryption.keys import fingerprints, reloading
+from django_outbox.encryption.keys.keyrings import parse_keyring
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import SECRETS, entry, put_stored
 from tests.support import kms as servers

@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_outbox.encryption import conf, crypto, jwe, keyring, reloading
+from django_outbox.encryption import conf, crypto, jwe, keyring
 from django_outbox.encryption.exceptions import KeyringError, UnknownKey, provider_outage
-from django_outbox.encryption.keyrings import parse_keyring
+from django_outbox.encryption.keys import reloading
+from django_outbox.encryption.keys.keyrings import parse_keyring
 from django_outbox.event_types.sealing import open_members, sealed_members
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry

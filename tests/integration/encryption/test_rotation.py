@@ -13,11 +13,12 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError, ProgrammingError, connection, models
 from django.test.utils import isolate_apps
 
-from django_outbox.encryption import EncryptedTextField, fingerprints, keyring, rotation
+from django_outbox.encryption import EncryptedTextField, keyring, rotation
 from django_outbox.encryption.crypto import seal
 from django_outbox.encryption.exceptions import KeyringError, StillInUse, UnknownKey, WrongKey
+from django_outbox.encryption.guards.queries import stored_text
+from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.models import KeyFingerprint
-from django_outbox.encryption.queries import stored_text
 from django_outbox.encryption.rotation import FieldSource, Task
 from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything, Legacy

@@ -18,9 +18,9 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
 )
 from django_outbox.encryption.models import KeyFingerprint, SubjectKey
-from django_outbox.encryption.subject_checks import check_journal
-from django_outbox.encryption.subject_keys import WRAPPING_CONTEXT
-from django_outbox.encryption.subject_rotation import SubjectKeySource, pending_erasures
+from django_outbox.encryption.subjects.checks import check_journal
+from django_outbox.encryption.subjects.keys import WRAPPING_CONTEXT
+from django_outbox.encryption.subjects.rotation import SubjectKeySource, pending_erasures
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import destroys_keys, entry, stored

@@ -9,8 +9,9 @@ from django.db import models
 from django.test.utils import isolate_apps
 
 from django_outbox.checks import event_types
-from django_outbox.encryption import EncryptedCharField, EncryptedTextField, compat, subject_checks
+from django_outbox.encryption import EncryptedCharField, EncryptedTextField, compat
 from django_outbox.encryption.exceptions import InvalidSubject
+from django_outbox.encryption.subjects import checks as subject_checks
 from tests.integration.encryption.conftest import entry
 
 

@@ -17,7 +17,7 @@ from django_outbox.encryption import keyring
 from django_outbox.encryption.checks import check_fingerprints
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.jwe import open_member, seal_member, wrap
-from django_outbox.encryption.keyrings import Key, Keyring
+from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.encryption.rotation import Task, destroy, reencrypt
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type

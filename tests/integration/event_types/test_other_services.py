@@ -22,7 +22,7 @@ from django_outbox.encryption import reload_keyrings
 from django_outbox.encryption.checks import check_keyrings
 from django_outbox.encryption.exceptions import KeyringError, UnknownKey
 from django_outbox.encryption.jwe import exported_jwk, is_wrapper, seal_member, wrap
-from django_outbox.encryption.keyrings import Key, Keyring, entry_of
+from django_outbox.encryption.keys.keyrings import Key, Keyring, entry_of
 from django_outbox.event_types import event_type, upcasts
 from django_outbox.event_types.registry import forget_event_type, forget_upcaster
 from django_outbox.exceptions import InvalidPayload, InvalidReceivedPayload

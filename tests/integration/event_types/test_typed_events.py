@@ -16,7 +16,7 @@ from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.encryption.exceptions import UnknownKey
 from django_outbox.encryption.jwe import seal_member, wrap
-from django_outbox.encryption.keyrings import Key, Keyring
+from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.event_types import event_type, typed_message, upcasts
 from django_outbox.event_types.registry import forget_event_type, forget_upcaster
 from django_outbox.exceptions import (

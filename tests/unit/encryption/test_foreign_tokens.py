@@ -8,7 +8,7 @@ from base64 import b64decode
 import pytest
 from cryptography.fernet import Fernet
 
-from django_outbox.encryption.foreign_tokens import foreign_format
+from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
 from tests.support.other_libraries import LIBRARIES
 
 VECTORS = {

@@ -26,7 +26,7 @@ from django_outbox.encryption.jwe import (
     seal_member,
     wrap,
 )
-from django_outbox.encryption.keyrings import Key, Keyring, KeyState, derive
+from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, derive
 
 KEY = Key.of("2026a", os.urandom(32))
 RING = Keyring.of("default", [KEY])

@@ -18,7 +18,7 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
     WrongKey,
 )
-from django_outbox.encryption.keyrings import Key, Keyring, KeyState, entry_of, weakness
+from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, entry_of, weakness
 from django_outbox.encryption.providers import FileKeys
 
 #: The same in every process: they are part of test ids.

@@ -7,8 +7,8 @@ import pytest
 
 from django_outbox.encryption import Subject, crypto, jwe
 from django_outbox.encryption.exceptions import DecryptionFailed, UnknownKey
-from django_outbox.encryption.keyrings import Key
-from django_outbox.encryption.subject_keys import WRAPPING_CONTEXT
+from django_outbox.encryption.keys.keyrings import Key
+from django_outbox.encryption.subjects.keys import WRAPPING_CONTEXT
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "subjects.json").read_text("utf-8"))
 FIELD, MEMBER = VECTORS["field"], VECTORS["member"]

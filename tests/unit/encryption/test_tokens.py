@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from django_outbox.encryption import jwe
 from django_outbox.encryption.crypto import forget_ciphers, open_stored, seal
 from django_outbox.encryption.exceptions import DecryptionFailed, UnknownKey
-from django_outbox.encryption.keyrings import Key, Keyring, KeyState, forget_derived_keys, pae
+from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, forget_derived_keys, pae
 
 KEY = Key.of("2026a", os.urandom(32))
 RING = Keyring.of("default", [KEY, Key.of("old", os.urandom(32), KeyState.RETIRED)])

@@ -10,7 +10,7 @@ import pytest
 
 from django_outbox.encryption import jwe
 from django_outbox.encryption.crypto import open_stored, seal
-from django_outbox.encryption.keyrings import Key, Keyring, blind_tag, derive, fingerprint, pae
+from django_outbox.encryption.keys.keyrings import Key, Keyring, blind_tag, derive, fingerprint, pae
 from django_outbox.encryption.normalisers import normalise
 
 VECTORS: dict[str, Any] = json.loads(

@@ -8,10 +8,9 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from django_outbox.encryption import journal
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.erasure import ID_IN_USE, erase, erase_again
-from django_outbox.encryption.erasure_places import Erasure
+from django_outbox.encryption.erasure import ID_IN_USE, erase, erase_again, journal
+from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.management import (
     add_tenant_arguments,
@@ -20,8 +19,8 @@ from django_outbox.encryption.management import (
     database_errors_in_words,
 )
 from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.survey import locations_of
 from django_outbox.encryption.tenancy import UnknownTenant
 
 

@@ -18,8 +18,8 @@ from django.db import close_old_connections
 from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.key_report import key_report
-from django_outbox.encryption.keyrings import KEY_BYTES, Key, KeyState, entry_of
+from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, KeyState, entry_of
+from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.kms import KeyService, WrappedKeys
 from django_outbox.encryption.kms.wrapped_keys import wrapped_entry
 from django_outbox.encryption.management import (

@@ -14,11 +14,11 @@ from django.db import connections
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.audit import Report, audited
 from django_outbox.encryption.exceptions import EncryptionError, one_line
-from django_outbox.encryption.key_report import Undecryptable, find_unreadable, undecryptable
-from django_outbox.encryption.keyrings import Keyring
-from django_outbox.encryption.locations import Location
+from django_outbox.encryption.keys.keyrings import Keyring
+from django_outbox.encryption.keys.report import Undecryptable, find_unreadable, undecryptable
 from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
-from django_outbox.encryption.survey import survey, tables_of
+from django_outbox.encryption.scanning.locations import Location
+from django_outbox.encryption.scanning.survey import survey, tables_of
 
 #: The maximum number of failed rows to list. Further rows are only counted.
 _NAMED = 20

@@ -18,13 +18,14 @@ from django.db import connections
 from django.db.models import Model, QuerySet, Value
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption import compat, crypto, subject_keys
+from django_outbox.encryption import compat, crypto
 from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
+from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.queries import label_of
 from django_outbox.encryption.subjects import Erased, Subject
+from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.tenancy import detected
 
 

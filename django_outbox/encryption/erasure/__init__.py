@@ -23,13 +23,15 @@ from django.utils import timezone
 from django.utils.functional import Promise
 from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
-from django_outbox.encryption import conf, journal, subject_keys
-from django_outbox.encryption.erasure_places import Erasure, Person, Place
+from django_outbox.encryption import conf
+from django_outbox.encryption.erasure import journal
+from django_outbox.encryption.erasure.places import Erasure, Person, Place
 from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, JournalError
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subject_columns import Columns, subject_fields
-from django_outbox.encryption.subject_keys import key_rows
 from django_outbox.encryption.subjects import Subject, SubjectLike, has_uuid, topic_subjects
+from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.columns import Columns, subject_fields
+from django_outbox.encryption.subjects.keys import key_rows
 
 logger = logging.getLogger("django_outbox.encryption")
 

@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 from django.core.exceptions import ValidationError
 from django.db.models import Count, F, Model
 
-from django_outbox.encryption import conf, crypto, fingerprints, journal, subject_keys
-from django_outbox.encryption.bulk_update import Change, in_statements, update_rows
+from django_outbox.encryption import conf, crypto
+from django_outbox.encryption.erasure import journal
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.fields import column_text
-from django_outbox.encryption.keyrings import Keyring, KeyState
-from django_outbox.encryption.locations import databases_with, in_tenant
+from django_outbox.encryption.keys import fingerprints
+from django_outbox.encryption.keys.keyrings import Keyring, KeyState
 from django_outbox.encryption.masking import VerifiedValue
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.rotation import (
@@ -35,15 +35,18 @@ from django_outbox.encryption.rotation import (
     kid_and_dot,
     next_batch,
 )
-from django_outbox.encryption.subject_columns import (
+from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
+from django_outbox.encryption.scanning.locations import databases_with, in_tenant
+from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.columns import (
     may_be_of_other_tenant,
     named_subject,
     subject_fields,
 )
-from django_outbox.encryption.subject_fields import subject_column
-from django_outbox.encryption.subject_keys import in_chunks, key_rows
-from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.survey import locations_of
+from django_outbox.encryption.subjects.fields import subject_column
+from django_outbox.encryption.subjects.keys import in_chunks, key_rows
 
 
 def sources() -> Iterator[Source]:

@@ -10,7 +10,7 @@ from django.db import connections
 from django.db.models import Value
 from django.db.models.lookups import Exact
 
-from django_outbox.encryption.queries import stored_text
+from django_outbox.encryption.guards.queries import stored_text
 
 #: The maximum number of rows and of characters in one statement. MariaDB refuses a statement of
 #: more than 16 MiB.

@@ -15,7 +15,7 @@ from uuid import UUID
 from django.utils.functional import Promise
 
 from django_outbox.encryption.exceptions import InvalidSubject, SubjectErased
-from django_outbox.encryption.keyrings import format_pae
+from django_outbox.encryption.keys.keyrings import format_pae
 
 _KIND = re.compile(r"[a-z][a-z0-9_-]{0,49}")
 _UUID = re.compile(r"[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.ASCII | re.IGNORECASE)

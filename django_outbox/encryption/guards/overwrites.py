@@ -24,6 +24,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.encryption import compat
 from django_outbox.encryption.conf import encryption_settings, keyring
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import (
     MASK,
     MASK_REFUSED,
@@ -31,7 +32,6 @@ from django_outbox.encryption.masking import (
     StoredValue,
     Undecryptable,
 )
-from django_outbox.encryption.queries import label_of, stored_text
 
 _UNREADABLE = object()
 _DERIVED = _(

@@ -20,7 +20,7 @@ from django.db.models.functions import Now
 from django_outbox.encryption import conf
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
-from django_outbox.encryption.keyrings import Key, Keyring, KeyState, blind_tag
+from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.tenancy import detected
 

@@ -12,7 +12,7 @@ from typing import Any
 from django.core.validators import EMPTY_VALUES
 
 from django_outbox.encryption import compat
-from django_outbox.encryption.queries import orders_by_encrypted
+from django_outbox.encryption.guards.queries import orders_by_encrypted
 
 
 def install() -> None:

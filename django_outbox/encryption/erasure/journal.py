@@ -22,10 +22,10 @@ from django.utils import timezone
 from django_outbox.encryption import crypto
 from django_outbox.encryption.conf import encryption_settings
 from django_outbox.encryption.exceptions import EncryptionSettingsError, JournalError
-from django_outbox.encryption.locations import has_table, in_tenant, is_configured
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subject_keys import in_chunks, key_rows, keys_alias
+from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
 from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects.keys import in_chunks, key_rows, keys_alias
 from django_outbox.encryption.tenancy import UnknownTenant
 
 _ROOT, _TENANT = "erasures", "tenant-"

@@ -13,8 +13,8 @@ from typing import Protocol, runtime_checkable
 from django.db import Error, connections, router
 from django.db.models import Model
 
-from django_outbox.encryption import locations
-from django_outbox.encryption.locations import Location
+from django_outbox.encryption.scanning import locations
+from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.tenancy import detected
 
 

@@ -10,13 +10,14 @@ from django.core import checks
 from django.core.checks import CheckMessage
 from django.db import Error, transaction
 
-from django_outbox.encryption import conf, rotation, uniqueness
+from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.decryptors import FernetDecryptor
+from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
 from django_outbox.encryption.exceptions import EncryptionSettingsError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
-from django_outbox.encryption.foreign_tokens import foreign_format
-from django_outbox.encryption.locations import is_configured
-from django_outbox.encryption.queries import label_of
+from django_outbox.encryption.guards import uniqueness
+from django_outbox.encryption.guards.queries import label_of
+from django_outbox.encryption.scanning.locations import is_configured
 
 
 def register() -> None:

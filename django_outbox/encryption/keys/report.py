@@ -7,14 +7,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
-from django_outbox.encryption import conf, fingerprints, rotation
+from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.keyrings import Keyring, KeyState
-from django_outbox.encryption.locations import Location
+from django_outbox.encryption.keys import fingerprints
+from django_outbox.encryption.keys.keyrings import Keyring, KeyState
 from django_outbox.encryption.models import ExportedKey, KeyFingerprint
 from django_outbox.encryption.rotation import Census, Source, Task
-from django_outbox.encryption.subject_rotation import PendingErasure, pending_erasures
-from django_outbox.encryption.survey import Inspectable, locations_of, survey
+from django_outbox.encryption.scanning.locations import Location
+from django_outbox.encryption.scanning.survey import Inspectable, locations_of, survey
+from django_outbox.encryption.subjects.rotation import PendingErasure, pending_erasures
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,15 +11,16 @@ from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import Error, router
 from django.db.models import NOT_PROVIDED, AutoField, EmailField, GenericIPAddressField
 
-from django_outbox.encryption import conf, journal, subject_keys
-from django_outbox.encryption.erasure import declared_kinds, has_restored_data
+from django_outbox.encryption import conf
+from django_outbox.encryption.erasure import declared_kinds, has_restored_data, journal
 from django_outbox.encryption.exceptions import JournalError
-from django_outbox.encryption.locations import database_identity
+from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.queries import label_of
-from django_outbox.encryption.subject_columns import subject_fields
-from django_outbox.encryption.subject_fields import subject_column
-from django_outbox.encryption.survey import locations_of
+from django_outbox.encryption.scanning.locations import database_identity
+from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.columns import subject_fields
+from django_outbox.encryption.subjects.fields import subject_column
 
 _AGAIN = "Run: manage.py outbox_erase --again"
 

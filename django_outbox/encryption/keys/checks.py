@@ -15,10 +15,12 @@ from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, transaction
 
-from django_outbox.encryption import conf, fingerprints, locations, rotation, survey
+from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.key_report import undecryptable
-from django_outbox.encryption.locations import Location
+from django_outbox.encryption.keys import fingerprints
+from django_outbox.encryption.keys.report import undecryptable
+from django_outbox.encryption.scanning import locations, survey
+from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.tenancy import configured, detected
 
 

@@ -27,10 +27,10 @@ from django_outbox.encryption.exceptions import (
     SubjectErased,
     UnknownKey,
 )
-from django_outbox.encryption.fingerprints import verify_for_writing
-from django_outbox.encryption.keyrings import KEY_BYTES, Key, Keyring
-from django_outbox.encryption.locations import all_rows, database_identity
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
 from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.scanning.locations import all_rows, database_identity
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import detected
 

@@ -17,15 +17,15 @@ from django.utils.translation import gettext
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
-from django_outbox.encryption.erasure_places import Erasure, Person
+from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject
 from django_outbox.encryption.fields import encrypted_fields
-from django_outbox.encryption.locations import all_rows, has_hidden_rows, has_table
+from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import opened_values
-from django_outbox.encryption.queries import label_of, stored_text
-from django_outbox.encryption.subject_fields import subject_column, subject_named
-from django_outbox.encryption.subject_keys import in_chunks, key_rows
+from django_outbox.encryption.scanning.locations import all_rows, has_hidden_rows, has_table
 from django_outbox.encryption.subjects import Erased, Subject
+from django_outbox.encryption.subjects.fields import subject_column, subject_named
+from django_outbox.encryption.subjects.keys import in_chunks, key_rows
 from django_outbox.encryption.tenancy import detected
 
 

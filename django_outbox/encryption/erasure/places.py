@@ -1,0 +1,68 @@
+"""The interface through which a store of personal data takes part in erasures and exports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from django_outbox.encryption.subjects import Subject
+
+
+@dataclass(frozen=True, slots=True)
+class Person:
+    """The identity and key ids of the person whose data is being erased or exported.
+
+    It is passed to ``erase()`` and ``export()`` of each store of personal data (``Place``). Those
+    methods run with the person's tenant active.
+    """
+
+    subject: Subject
+    tenant: str
+    #: The alias of the database that holds the person's keys.
+    using: str
+    key_ids: frozenset[str]
+    #: Whether to also erase data that only has the person's id and uses none of ``key_ids``. It is
+    #: false when an old erasure is repeated for a person who has since got a new key from
+    #: ``begin_anew()``.
+    is_current: bool = True
+    #: Whether the person's keys were already erased. If so, ``ErasureRefused`` is not raised,
+    #: because refusing could no longer save anybody's data.
+    is_erased: bool = False
+
+
+@dataclass(slots=True)
+class Erasure:
+    """The result of ``erase()``. It contains no personal values."""
+
+    subject: Subject
+    dry_run: bool = False
+    #: Whether the person had a key. False if they were unknown, or had already been erased.
+    had_key: bool = False
+    #: The number of erased values or messages, by the name of the column or other store.
+    erased: dict[str, int] = field(default_factory=dict)
+    #: The names of stores that may still hold the person's data, such as backups, each with an
+    #: explanation.
+    not_reached: dict[str, str] = field(default_factory=dict)
+    #: Whether the erasure was written to the erasure journal, so that it survives a restore. This
+    #: becomes true only after the commit.
+    is_journalled: bool = False
+
+
+class Place(Protocol):
+    """The interface of a store of personal data that takes part in erasures and exports.
+
+    Examples are the encrypted columns of models, and the outbox. Add your own with
+    ``register_place()``.
+    """
+
+    def erase(self, person: Person, report: Erasure) -> None:
+        """Remove the person's data in the open transaction, and add what was found to the report.
+
+        Change nothing if ``report.dry_run`` is true. The method may be called again later.
+        """
+        ...
+
+    def export(self, person: Person) -> Mapping[str, list[Any]]:
+        """Return the person's records in plaintext, by the name of their table."""
+        ...

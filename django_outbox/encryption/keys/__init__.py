@@ -1,0 +1,1 @@
+"""Keyrings: how they are loaded, verified, checked and reported."""

@@ -1,0 +1,1 @@
+"""Find and update the stored encrypted values of every database and tenant."""
