@@ -10,23 +10,23 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from django_outbox.cancelling import cancel
     from django_outbox.context import current_context
-    from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
+    from django_outbox.message_keys import Cancellation, KeyOutcome, Replace, Unique
     from django_outbox.messages import Message, TypedMessage
     from django_outbox.producer import Event, enqueue, enqueue_many
-    from django_outbox.waiting import cancel
 
 __version__ = "0.1.0"
 
 _HOMES = {
-    "Cancellation": "django_outbox.keys",
+    "Cancellation": "django_outbox.message_keys",
     "Event": "django_outbox.producer",
-    "KeyOutcome": "django_outbox.keys",
+    "KeyOutcome": "django_outbox.message_keys",
     "Message": "django_outbox.messages",
-    "Replace": "django_outbox.keys",
+    "Replace": "django_outbox.message_keys",
     "TypedMessage": "django_outbox.messages",
-    "Unique": "django_outbox.keys",
-    "cancel": "django_outbox.waiting",
+    "Unique": "django_outbox.message_keys",
+    "cancel": "django_outbox.cancelling",
     "current_context": "django_outbox.context",
     "enqueue": "django_outbox.producer",
     "enqueue_many": "django_outbox.producer",

@@ -8,8 +8,8 @@ from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox import log_safety
 from django_outbox.conf import derive_routes, task_backends
+from django_outbox.logs import safety as log_safety
 
 
 class OutboxConfig(AppConfig):

@@ -24,6 +24,7 @@ from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.asyncio import async_unsafe
 
+from django_outbox.cancelling import write_with_key
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, compat, database_for, outbox_alias
@@ -48,7 +49,7 @@ from django_outbox.exceptions import (
     NotInTransaction,
     RefusedMessage,
 )
-from django_outbox.keys import Key
+from django_outbox.message_keys import Key
 from django_outbox.messages import HeaderValue
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.observers import carried_headers, is_observed
@@ -85,7 +86,6 @@ from django_outbox.validation import (
     topic_of_class,
     write_json,
 )
-from django_outbox.waiting import write_with_key
 
 try:
     from uuid import uuid7 as uuid7  # type: ignore[attr-defined,unused-ignore]

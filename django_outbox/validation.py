@@ -22,7 +22,6 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db.models import Model
 from django.utils import timezone
 
-from django_outbox.amqp import HEADERS_BYTES, SHORT_STRING_BYTES, headers_problem
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.encryption.conf import DEFAULT, encryption_settings
@@ -54,6 +53,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import HeaderValue
 from django_outbox.routing import DJANGO_TASKS, form_problem
+from django_outbox.wire.amqp import HEADERS_BYTES, SHORT_STRING_BYTES, headers_problem
 
 # The arguments of ``enqueue``.
 #

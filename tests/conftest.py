@@ -216,7 +216,7 @@ def pages_take_their_time() -> Iterator[None]:
         for name in (
             "admin.lists.SECONDS",
             "admin.messages.SECONDS",
-            "operations.backlog.BROKER_TIMEOUT",
+            "operations.monitoring.backlog.BROKER_TIMEOUT",
             "rabbitmq.dead_letters._COUNT_TIMEOUT",
             "rabbitmq.dead_letters._RETURN_TIMEOUT",
         ):

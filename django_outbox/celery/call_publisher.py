@@ -19,7 +19,6 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
-from django_outbox.amqp import bucket_of
 from django_outbox.causes import Cause
 from django_outbox.celery import declarations
 from django_outbox.celery.calls import StoredCall, stored_call
@@ -41,6 +40,7 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT
+from django_outbox.wire.amqp import bucket_of
 
 logger = logging.getLogger("django_outbox.contrib.celery")
 

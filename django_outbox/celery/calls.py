@@ -24,7 +24,6 @@ from kombu.utils import json
 from django_outbox.celery import compat, declarations
 from django_outbox.celery.bypass import Bypass, reason_to_bypass, report_bypass
 from django_outbox.celery.keys import KEY_OPTION, KeyedCall
-from django_outbox.cloudevents import TRACE_HEADERS
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
@@ -39,6 +38,7 @@ from django_outbox.observers import carried_headers
 from django_outbox.producer import insert, stored_aggregate_type, uuid7
 from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic
 from django_outbox.validation import byte_length, headers_of, identifier_of, json_text
+from django_outbox.wire.cloudevents import TRACE_HEADERS
 
 #: Task calls with the same value in this header are sent in order. For example:
 #: ``headers={"outbox-order-key": "invoice 7"}``.

@@ -13,17 +13,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeGuard
 
-from django_outbox.amqp import received_headers, to_amqp
-from django_outbox.cloudevents import (
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import JSON_CONTENT_TYPE, Message
+from django_outbox.routing import matches
+from django_outbox.wire.amqp import received_headers, to_amqp
+from django_outbox.wire.cloudevents import (
     message_from,
     message_from_structured,
     payload_text,
     split_headers,
     structured_text,
 )
-from django_outbox.exceptions import MalformedMessage
-from django_outbox.messages import JSON_CONTENT_TYPE, Message
-from django_outbox.routing import matches
 
 #: The placeholders that Celery logs, stores and displays instead of the real arguments.
 ARGS_REPR: Final = "(<CloudEvent>,)"

@@ -13,7 +13,7 @@ from celery.canvas import Signature
 
 from django_outbox.celery.task_classes import uses_outbox
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.keys import Cancellation, Key, KeyedResult, KeyOutcome
+from django_outbox.message_keys import Cancellation, Key, KeyedResult, KeyOutcome
 from django_outbox.routing import Kind
 
 if TYPE_CHECKING:
@@ -83,8 +83,8 @@ def cancel_task(task_id: str) -> Cancellation:
     :raises TypeError: The id is empty or is not a string.
     :raises django.db.NotSupportedError: The outbox is on MongoDB.
     """
+    from django_outbox.cancelling import cancel_message, in_transaction
     from django_outbox.models import OutboxMessage, Status
-    from django_outbox.waiting import cancel_message, in_transaction
 
     if not isinstance(task_id, str) or not task_id:
         raise TypeError("cancel_task() takes the id of a task as a string. Pass result.id.")

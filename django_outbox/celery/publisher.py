@@ -28,7 +28,6 @@ from kombu import Connection
 from kombu.common import maybe_declare
 from kombu.utils.url import parse_url
 
-from django_outbox.amqp import PERSISTENT
 from django_outbox.causes import Cause
 from django_outbox.celery.calls import encoded
 from django_outbox.celery.declarations import Entity
@@ -53,6 +52,7 @@ from django_outbox.rabbitmq.publisher import (
     RabbitMQOptions,
 )
 from django_outbox.routing import pattern_regex
+from django_outbox.wire.amqp import PERSISTENT
 
 # Parsing and validating the options of the Celery publisher.
 

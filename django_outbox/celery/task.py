@@ -28,7 +28,6 @@ from celery.utils.time import maybe_make_aware
 from kombu import Connection, Exchange, Queue, pools
 from kombu.exceptions import OperationalError
 
-from django_outbox.amqp import is_brokers
 from django_outbox.celery import compat
 from django_outbox.celery.app import send_heartbeats
 from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
@@ -67,13 +66,14 @@ from django_outbox.exceptions import (
     RejectMessage,
     is_interrupt,
 )
-from django_outbox.log_repeats import counting_repeats
 from django_outbox.logs import class_name
+from django_outbox.logs.repeats import counting_repeats
 from django_outbox.messages import Message
 from django_outbox.policies import RetryPolicy, retry_delay
 from django_outbox.rabbitmq.topology import WorkQueue, topology
 from django_outbox.text import printable
 from django_outbox.transports.wire import refuse_too_large
+from django_outbox.wire.amqp import is_brokers
 
 logger = logging.getLogger("django_outbox.consumers.celery")
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from django_outbox.amqp import OWN_PREFIX
+from django_outbox.wire.amqp import OWN_PREFIX
 
 #: The header with the number of failed attempts so far. It is set on messages that wait for a
 #: retry.

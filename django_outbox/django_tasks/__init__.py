@@ -26,7 +26,7 @@ from django.tasks.base import DEFAULT_TASK_QUEUE_NAME, Task, TaskResult
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.installation import check_app_is_installed
-from django_outbox.keys import Key, KeyedResult, KeyOutcome
+from django_outbox.message_keys import Key, KeyedResult, KeyOutcome
 from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
 
 __all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic"]

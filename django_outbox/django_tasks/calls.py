@@ -69,7 +69,7 @@ from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.error_details import error_traceback
 from django_outbox.exceptions import InvalidKey, MessageInProgress, OutboxError, is_interrupt
-from django_outbox.keys import Key, KeyedResult, KeyOutcome
+from django_outbox.message_keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
 from django_outbox.producer import enqueue, uuid7

@@ -47,11 +47,11 @@ _HOMES = {
     "begin_anew": "erasure",
     "erase": "erasure",
     "export_subject": "erasure",
-    "is_erased": "subject_keys",
+    "is_erased": "subjects.keys",
     "keyring": "conf",
     "mask": "masking",
     "masked": "masking",
-    "parse_keyring": "keyrings",
+    "parse_keyring": "keys.keyrings",
     "reload_keyrings": "conf",
     "stored_values": "masking",
 }

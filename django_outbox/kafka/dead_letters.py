@@ -22,7 +22,6 @@ from uuid import UUID, uuid4
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, TopicPartition
 
-from django_outbox.amqp import OWN_PREFIX
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.dead_letters import (
     DeadLetter,
@@ -43,6 +42,7 @@ from django_outbox.kafka.publisher import BROKER_DOWN, PARTITION_DOWN, UNROUTABL
 from django_outbox.kafka.received import LEFT_AT, AssignedPartition, Delivery, copy_of
 from django_outbox.kafka.records import KafkaRecord, from_kafka, headers_of
 from django_outbox.publishers.broker import BrokerUnavailable
+from django_outbox.wire.amqp import OWN_PREFIX
 
 #: The header of a marker record. It contains the partition and offset of the removed dead letter.
 DONE: Final = f"{OWN_PREFIX}done"

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 from confluent_kafka import Message as Polled
 from confluent_kafka import TopicPartition
 
-from django_outbox.amqp import OWN_PREFIX
 from django_outbox.consumers.headers import EXCHANGE, ROUTING_KEY
 from django_outbox.kafka.records import PREFIX, KafkaRecord
+from django_outbox.wire.amqp import OWN_PREFIX
 
 #: The header that points to the original record, if its value was too large for the dead letter.
 LEFT_AT: Final = f"{OWN_PREFIX}left-at"

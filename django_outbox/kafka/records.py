@@ -12,8 +12,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from django_outbox.amqp import read_timestamp, received_headers
-from django_outbox.cloudevents import (
+from django_outbox.consumers.headers import ATTEMPTS, STILL_TO_WAIT
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message
+from django_outbox.wire.amqp import read_timestamp, received_headers
+from django_outbox.wire.cloudevents import (
     PACKED_HEADERS,
     PREFIXES,
     STRUCTURED_CONTENT_TYPES,
@@ -21,9 +24,6 @@ from django_outbox.cloudevents import (
     read_event,
     split_headers,
 )
-from django_outbox.consumers.headers import ATTEMPTS, STILL_TO_WAIT
-from django_outbox.exceptions import MalformedMessage
-from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message
 
 PREFIX: Final = "ce_"
 CONTENT_TYPE: Final = "content-type"

@@ -15,12 +15,12 @@ from django.db import Error as DatabaseError
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, outbox_alias
-from django_outbox.documents import write_document
 from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.logs import class_name
 from django_outbox.mail.content import Content, content_size, to_content
 from django_outbox.mail.mailers import DEFAULT, real_backend, topic_of
+from django_outbox.packed_messages import write_document
 from django_outbox.routing import Kind
 
 logger = logging.getLogger("django_outbox.mail")

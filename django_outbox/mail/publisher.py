@@ -17,7 +17,6 @@ from django_outbox.consumers.failures import MAIL_BACKEND, report_of, store_fail
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.context import context
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.documents import read_document
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
@@ -32,6 +31,7 @@ from django_outbox.mail.content import Content, StoredEmail, for_recipients
 from django_outbox.mail.failures import Answer, codes_of, is_permanent, outage_reason, receipt_for
 from django_outbox.mail.mailers import DEFAULT, real_backend
 from django_outbox.messages import Message
+from django_outbox.packed_messages import read_document
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.tenants import UnknownTenant, current_tenant, in_tenant_of
 

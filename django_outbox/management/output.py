@@ -44,7 +44,7 @@ class OutboxCommand(BaseCommand):
     """Escapes line breaks and terminal controls in ``stdout`` and in the text of a ``CommandError``.
 
     Each ``write()`` is one line; use ``lines()`` for several. ``stderr`` is left alone, because Django's checks
-    and the log write to it, and log records are escaped by log_safety.py.
+    and the log write to it, and log records are escaped by logs/safety.py.
     """
 
     def __setattr__(self, name: str, value: Any) -> None:

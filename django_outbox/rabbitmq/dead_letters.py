@@ -22,7 +22,6 @@ from uuid import UUID
 
 from pika.spec import ACCESS_REFUSED, NOT_FOUND, RESOURCE_LOCKED
 
-from django_outbox.amqp import BUCKETS, bucket_of, from_amqp
 from django_outbox.consumers.dead_letters import (
     DeadLetter,
     Decision,
@@ -52,6 +51,7 @@ from django_outbox.rabbitmq.topology import (
     Queue,
     Topology,
 )
+from django_outbox.wire.amqp import BUCKETS, bucket_of, from_amqp
 
 #: The maximum number of dead letters that are read from RabbitMQ into memory at a time.
 _PORTION: Final = 100

@@ -17,10 +17,16 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from django_outbox.amqp import BUCKETS, PERSISTENT, SHORT_STRING_BYTES, bucket_of, value_problem
-from django_outbox.cloudevents import ATTRIBUTES, own_attributes, shared_attributes, sharing
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import JSON_CONTENT_TYPE, Message
+from django_outbox.wire.amqp import (
+    BUCKETS,
+    PERSISTENT,
+    SHORT_STRING_BYTES,
+    bucket_of,
+    value_problem,
+)
+from django_outbox.wire.cloudevents import ATTRIBUTES, own_attributes, shared_attributes, sharing
 
 _FRAME = struct.Struct(">BHI")  # type, channel, size
 _METHOD, _HEADER, _BODY = 1, 2, 3

@@ -23,7 +23,6 @@ from uuid import UUID, uuid4
 from pika import exceptions, spec
 from pika.spec import ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED
 
-from django_outbox.amqp import SHORT_STRING_BYTES
 from django_outbox.causes import Cause
 from django_outbox.conf import (
     Problem,
@@ -46,6 +45,7 @@ from django_outbox.rabbitmq.options import (
     read_connection_options,
 )
 from django_outbox.rabbitmq.topology import WorkQueue
+from django_outbox.wire.amqp import SHORT_STRING_BYTES
 
 DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
 #: The names of all options that this publisher accepts.

@@ -12,7 +12,6 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID, uuid4
 
-from django_outbox.amqp import BUCKETS, OWN_PREFIX, is_brokers
 from django_outbox.consumers.headers import (
     ATTEMPTS,
     EXCHANGE,
@@ -28,6 +27,7 @@ from django_outbox.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOption
 from django_outbox.rabbitmq.subscription import Delivery
 from django_outbox.rabbitmq.topology import Topology
 from django_outbox.transports import SourceUnavailable
+from django_outbox.wire.amqp import BUCKETS, OWN_PREFIX, is_brokers
 
 logger = logging.getLogger("django_outbox.brokers.rabbitmq")
 

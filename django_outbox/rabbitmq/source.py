@@ -15,7 +15,6 @@ from typing import Final
 
 from pika.spec import ACCESS_REFUSED
 
-from django_outbox.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import failed_attempts, has_poison_mark, still_to_wait
 from django_outbox.consumers.policy import Prefetch
@@ -36,6 +35,7 @@ from django_outbox.transports import (
     Worker,
 )
 from django_outbox.transports.wire import refuse_too_large, require_json
+from django_outbox.wire.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
 
 logger = logging.getLogger("django_outbox.consumers.rabbitmq")
 

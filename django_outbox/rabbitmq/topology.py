@@ -28,7 +28,6 @@ from urllib.parse import urlsplit
 from pika import exceptions
 from pika.spec import COMMAND_INVALID, NOT_FOUND, PRECONDITION_FAILED
 
-from django_outbox.amqp import BUCKETS
 from django_outbox.conf import (
     Problem,
     SettingsReader,
@@ -46,6 +45,7 @@ from django_outbox.rabbitmq.options import (
     ConnectionOptions,
     read_connection_options,
 )
+from django_outbox.wire.amqp import BUCKETS
 
 #: The header that contains the aggregate id. RabbitMQ hashes it to choose the partition if a
 #: message has no ``x-outbox-bucket-N`` header.

@@ -28,7 +28,7 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.fan_out import relaying
-from django_outbox.log_repeats import counting_repeats
+from django_outbox.logs.repeats import counting_repeats
 from django_outbox.models import Delivery
 from django_outbox.policies import UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Publisher, creates_deliveries

@@ -23,6 +23,7 @@ from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.test import TransactionTestCase
 
+from django_outbox.cancelling import was_cancelled
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers, consumers_for
@@ -56,7 +57,6 @@ from django_outbox.routing import EVENT_KINDS, Kind
 from django_outbox.signals import consumer_failed
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to
 from django_outbox.validation import check_class, json_text, topic_of_class
-from django_outbox.waiting import was_cancelled
 
 if TYPE_CHECKING:
     from django_outbox.webhooks.outgoing.capture import CapturedWebhook

@@ -19,7 +19,7 @@ from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, P
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for
 from django_outbox.databases.connecting import refresh_all
-from django_outbox.log_repeats import counting_repeats
+from django_outbox.logs.repeats import counting_repeats
 from django_outbox.policies import retry_delay
 from django_outbox.transports.base import (
     Incoming,

@@ -23,8 +23,8 @@ from uuid import uuid4
 import pika
 from pika import spec
 
-from django_outbox.amqp import AmqpProperties, to_amqp
 from django_outbox.messages import Message
+from django_outbox.wire.amqp import AmqpProperties, to_amqp
 from tests.support import services
 from tests.support.rabbitmq import Broker
 

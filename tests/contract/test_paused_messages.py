@@ -9,7 +9,7 @@ from django.db import connection, transaction
 from django_outbox import cancel, enqueue
 from django_outbox.batches import Retry
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
+from django_outbox.message_keys import Cancellation, KeyOutcome, Replace, Unique
 from django_outbox.models import MessageKey, OutboxMessage
 from django_outbox.operations.messages import changes
 from django_outbox.operations.pauses import pause, resume

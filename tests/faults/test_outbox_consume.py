@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from django_outbox.amqp import to_amqp
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.delivery import PROCESS_ENDED
 from django_outbox.consumers.headers import POISON
@@ -20,6 +19,7 @@ from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.rabbitmq.connection import Connection
 from django_outbox.rabbitmq.source import ConsumerOptions, RabbitMQSource, create_worker
 from django_outbox.rabbitmq.subscription import Subscription
+from django_outbox.wire.amqp import to_amqp
 from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of

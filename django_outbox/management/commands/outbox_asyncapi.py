@@ -10,7 +10,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.conf import outbox_settings
-from django_outbox.event_types.documents import asyncapi_document
+from django_outbox.event_types.asyncapi import asyncapi_document
 from django_outbox.event_types.registry import all_event_types
 
 

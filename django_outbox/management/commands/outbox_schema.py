@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from django_outbox.event_types.documents import (
+from django_outbox.event_types.asyncapi import (
     Snapshot,
     breaking_changes,
     incompatibilities,

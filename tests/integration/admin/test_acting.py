@@ -225,7 +225,9 @@ def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(bro
 
 
 @everywhere
-@pytest.mark.parametrize("bound", ["admin.actions.MOST", "operations.search.ROWS_PER_QUERY"])
+@pytest.mark.parametrize(
+    "bound", ["admin.actions.MOST", "operations.messages.search.ROWS_PER_QUERY"]
+)
 def test_matches_beyond_those_that_were_counted_are_changed_too(browse, monkeypatch, bound):
     for _ in range(5):
         make(Status.PUBLISHED, topic="a.b")

@@ -186,8 +186,8 @@ def test_a_day_long_ago_is_found_at_once_however_many_messages_came_since(browse
         for _ in range(3)
     ]
     for name, value in {
-        "operations.search.ROWS_PER_QUERY": 4,
-        "operations.search.NEAR": 1,
+        "operations.messages.search.ROWS_PER_QUERY": 4,
+        "operations.messages.search.NEAR": 1,
         "admin.lists.SECONDS": 0,
         "admin.actions.SECONDS": 0,
     }.items():

@@ -15,15 +15,7 @@ from django.core.cache import cache
 from pika import BasicProperties
 
 from django_outbox import Message, current_context, enqueue
-from django_outbox.amqp import from_amqp
 from django_outbox.celery.format import from_celery, to_celery
-from django_outbox.cloudevents import (
-    header_value,
-    message_from,
-    parse_structured,
-    split_headers,
-    structured_text,
-)
 from django_outbox.consumers import (
     Consumer,
     Found,
@@ -46,6 +38,14 @@ from django_outbox.models import (
 )
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.rabbitmq.frames import encoded_properties, parse_properties
+from django_outbox.wire.amqp import from_amqp
+from django_outbox.wire.cloudevents import (
+    header_value,
+    message_from,
+    parse_structured,
+    split_headers,
+    structured_text,
+)
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received
 

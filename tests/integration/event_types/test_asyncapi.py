@@ -6,7 +6,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_outbox.event_types import event_type
-from django_outbox.event_types.documents import asyncapi_document
+from django_outbox.event_types.asyncapi import asyncapi_document
 from django_outbox.event_types.registry import find_event_type, forget_event_type
 from tests.support.node import npm_package
 

@@ -11,7 +11,6 @@ from django.http import HttpResponse
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox import Cancellation, Unique, cancel, enqueue
-from django_outbox.amqp import from_amqp
 from django_outbox.celery.format import to_celery
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.celery import ConsumerTask
@@ -26,6 +25,7 @@ from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
 from django_outbox.testing import Outbox, ScriptedPublisher
+from django_outbox.wire.amqp import from_amqp
 from tests.support.messages import received
 from tests.support.tenants import HOOK, active, tenant
 

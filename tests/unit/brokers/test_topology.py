@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from django_outbox.amqp import BUCKETS
 from django_outbox.consumers import consumer
 from django_outbox.consumers.queues import Wait
 from django_outbox.consumers.registry import all_consumers, isolated_registry
@@ -20,6 +19,7 @@ from django_outbox.rabbitmq.topology import (
     read_topology,
 )
 from django_outbox.rabbitmq.topology import topology as configured_topology
+from django_outbox.wire.amqp import BUCKETS
 
 LEDGER = WorkQueue("ledger", ("invoice.*", "receipt.#"), retry_delays=(1, 10))
 

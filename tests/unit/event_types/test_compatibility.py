@@ -2,7 +2,7 @@ import copy
 
 import pytest
 
-from django_outbox.event_types.documents import breaking_changes
+from django_outbox.event_types.asyncapi import breaking_changes
 
 SCHEMA = {
     "type": "object",

@@ -13,7 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox import Message
-from django_outbox.amqp import (
+from django_outbox.conf import settings_problems
+from django_outbox.exceptions import MalformedMessage, UnsendableMessage
+from django_outbox.rabbitmq.frames import encoded_properties
+from django_outbox.validation import headers_of
+from django_outbox.wire.amqp import (
     BUCKETS,
     HEADERS_BYTES,
     bucket_of,
@@ -23,10 +27,6 @@ from django_outbox.amqp import (
     is_reserved,
     to_amqp,
 )
-from django_outbox.conf import settings_problems
-from django_outbox.exceptions import MalformedMessage, UnsendableMessage
-from django_outbox.rabbitmq.frames import encoded_properties
-from django_outbox.validation import headers_of
 from tests.support.strategies import HEADER_VALUES, messages
 
 MESSAGE = Message(id=uuid4(), topic="invoice.issued", body="{}", source="/billing")

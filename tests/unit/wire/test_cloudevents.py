@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox import Message
-from django_outbox.cloudevents import (
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.wire.cloudevents import (
     ATTRIBUTES,
     PREFIXES,
     attributes_of,
@@ -21,7 +22,6 @@ from django_outbox.cloudevents import (
     split_headers,
     structured_text,
 )
-from django_outbox.exceptions import MalformedMessage
 from tests.support.strategies import INTEGERS, messages, nested
 
 ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")

@@ -5,7 +5,6 @@ import pytest
 from hypothesis import given
 
 from django_outbox import Message
-from django_outbox.cloudevents import message_from, split_headers
 from django_outbox.consumers.headers import ATTEMPTS, failed_attempts
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.kafka.records import (
@@ -15,6 +14,7 @@ from django_outbox.kafka.records import (
     headers_of,
     to_kafka,
 )
+from django_outbox.wire.cloudevents import message_from, split_headers
 from tests.support.messages import received
 from tests.support.strategies import messages
 

@@ -30,7 +30,14 @@ from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import is_parked
 from django_outbox.exceptions import InvalidKey
-from django_outbox.keys import Cancellation, Key, KeyOutcome, Replace, Unique, check_key_name
+from django_outbox.message_keys import (
+    Cancellation,
+    Key,
+    KeyOutcome,
+    Replace,
+    Unique,
+    check_key_name,
+)
 from django_outbox.models import Delivery, DeliveryStatus, MessageKey, OutboxMessage, Status
 from django_outbox.routing import Kind, Ordering
 from django_outbox.tenants import TENANT_HEADER, scoped_id, sharing_tenant

@@ -39,7 +39,7 @@ class ContextFilter(logging.Filter):
 class Traceback:
     """An argument of a log call that is written as the exception's traceback, on several lines.
 
-    The filter in log_safety.py adds the exception's message if the settings allow it.
+    The filter in logs/safety.py adds the exception's message if the settings allow it.
     """
 
     error: BaseException

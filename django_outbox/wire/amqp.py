@@ -1,6 +1,6 @@
 """Convert messages to and from AMQP 0-9-1 properties, headers and body.
 
-The CloudEvents attributes from cloudevents.py are sent as headers with the prefix ``ce-``. This
+The CloudEvents attributes from wire/cloudevents.py are sent as headers with the prefix ``ce-``. This
 module also validates headers, so that ``enqueue()`` can refuse a header that AMQP cannot carry
 while the caller can still react. It does not import a client library.
 """
@@ -14,14 +14,14 @@ from datetime import UTC, datetime
 from typing import Any, Final, Protocol
 from zlib import crc32
 
-from django_outbox.cloudevents import (
+from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message
+from django_outbox.wire.cloudevents import (
     PREFIXES,
     attributes_of,
     header_value,
     read_event,
     split_headers,
 )
-from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message
 
 #: The maximum size in UTF-8 bytes of an AMQP short string (section 4.2.5.3). Topics, ids, the
 #: source and header names are short strings.
