@@ -108,6 +108,7 @@ class DatabaseSource(Source):
 
     transport = "database"
     obeys_pauses = True
+    limits_postponements = True
     fetch_size = MOST_ROWS
     timeout_advice = (
         "That is more than OUTBOX['CONSUMERS']['CONSUMER_TIMEOUT'] ({:g} s), after which its lease is no longer"

@@ -233,6 +233,16 @@ class RabbitMQSource(Source):
         """Return whether the source has a subscription to its queues that RabbitMQ has accepted."""
         return self._subscription is not None and self._subscription.was_receiving
 
+    def begin_pass(self) -> None:
+        """Prefetch only one message per queue if a queue is ordered.
+
+        Otherwise each pass that ends behind a failed message would return the prefetched messages
+        to RabbitMQ, until they reach their delivery limit without ever being tried.
+        """
+        if self._ordering_keys:
+            self._prefetch = Prefetch(1, len(self.queues), self._timeout)
+            self._linger = 0.0
+
     def is_drained(self) -> bool:
         """Return whether the queues seem empty: the source is connected and was idle for a second."""
         return self.is_connected() and monotonic() - self._silent_since >= _DRAINED_AFTER

@@ -148,9 +148,43 @@ class TransportConformance:
         scenario = self._scenario()
         messages = [scenario.message() for _ in range(30)]
         self.publish(messages)
-        worker = Worker(self.create_source(scenario.consumer), [scenario.consumer])
-        worker.run(_StopWhen(self._limited(lambda: False)), until_empty=True)
+        self._drain(scenario)
         _expect(len(scenario.effects()), len(messages), "the number of effects")
+
+    def test_draining_ends_before_a_retry_that_is_not_due(self) -> None:
+        """Check that ``Worker.run(until_empty=True)`` attempts a failing message once and returns.
+
+        The later messages of its aggregate must be neither lost nor dead-lettered.
+        """
+        self._require_source()
+        scenario = self._scenario(delay=timedelta(minutes=10))
+        first, failed = scenario.message(aggregate="a"), failing(ValueError())
+        waiting = scenario.message(failed, aggregate="a")
+        behind = [scenario.message(aggregate="a") for _ in range(3)]
+        self.publish([first, waiting, *behind])
+        self._drain(scenario)
+        _expect(scenario.attempts(waiting), [1], "the attempts")
+        handled = _ids(first) if self.keeps_order else _ids(first, *behind)
+        _expect(sorted(scenario.effects()), sorted(handled), "the effects")
+        _expect(list(self.dead_letters()), [], "the dead letters")
+
+    def test_draining_ends_although_a_message_is_always_postponed(self) -> None:
+        """Check that ``Worker.run(until_empty=True)`` leaves a postponed message for a later run."""
+        self._require_source()
+        scenario, is_early = self._scenario(), True
+
+        def postpone(call: int) -> None:
+            if is_early:
+                raise PostponeMessage(timedelta(milliseconds=10), "too early")
+
+        message = scenario.message(postpone, aggregate="a")
+        self.publish([message])
+        self._drain(scenario)
+        _expect(set(scenario.attempts(message)), {1}, "the attempts")
+        is_early = False
+        self._consume(scenario, lambda: scenario.has_returned(message))
+        _expect(scenario.effects(), _ids(message), "the effects")
+        _expect(list(self.dead_letters()), [], "the dead letters")
 
     # Failures of the handler.
 
@@ -411,6 +445,10 @@ class TransportConformance:
 
     def _consume(self, scenario: Scenario, until: Callable[[], object]) -> None:
         self.consume(scenario.consumer, self._limited(until))
+
+    def _drain(self, scenario: Scenario) -> None:
+        worker = Worker(self.create_source(scenario.consumer), [scenario.consumer])
+        worker.run(_StopWhen(self._limited(lambda: False)), until_empty=True)
 
     def _run(self, scenario: Scenario, source: Source, until: Callable[[], object]) -> None:
         self._source = source

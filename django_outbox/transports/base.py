@@ -171,6 +171,11 @@ class Source(ABC):
 
     If False, the worker checks for pauses and stops fetching.
     """
+    limits_postponements: bool = False
+    """Whether the source itself keeps postponed messages from prolonging a run with ``until_empty``.
+
+    If False, the worker leaves such a message unacknowledged when it is fetched again in that run.
+    """
     logger: logging.Logger = logging.getLogger("django_outbox.consumers")
     """The logger to which the worker reports outages of this source."""
 
@@ -233,6 +238,13 @@ class Source(ABC):
         connecting.
         """
         return True
+
+    def begin_pass(self) -> None:  # noqa: B027 - optional
+        """Prepare for a worker that runs with ``until_empty``. By default, this does nothing.
+
+        The worker calls this before its first ``fetch()``. When it returns, the messages that wait
+        for a retry in its memory, and those behind them, are still unacknowledged.
+        """
 
     def is_drained(self) -> bool:
         """Return whether the source is certain that no message is due, after an empty ``fetch()``.

@@ -36,6 +36,7 @@ from django_outbox.transports.handling import (
     Undecoded,
     log_dead_letter,
 )
+from django_outbox.transports.passes import Pass
 from django_outbox.transports.pausing import SourcePauses
 from django_outbox.transports.turns import Turns
 from django_outbox.transports.waiting import Blocked, Waiting
@@ -94,6 +95,8 @@ class Worker:
         self._count = 0
         self._max_messages: float = inf
         self._until_empty = False
+        self._pass: Pass | None = None
+        self._shared_pass: Pass | None = None
 
     @property
     def count(self) -> int:
@@ -112,7 +115,7 @@ class Worker:
         :param stop: When it is set, the worker finishes and settles the current message and returns.
         :param max_messages: Return after this many messages. Failed attempts and duplicates count.
         :param until_empty: Return when no message is due, or when a pause stops the worker. Retries
-            that are not due yet are left for later.
+            that are not due yet, and messages that a handler postpones, are left for later.
         :returns: The number of messages, counted as for ``max_messages``.
         :raises SourceMisconfigured: The source cannot work.
         :raises SourceUnavailable: The transport or a consumer's database is down. It is raised only
@@ -122,6 +125,10 @@ class Worker:
         self._count, self._max_messages = 0, inf if max_messages is None else max_messages
         self._waiting = Waiting(self.source)
         self._pauses.forget()
+        self._pass = None
+        if until_empty:
+            self.source.begin_pass()
+            self._pass = None if self.source.limits_postponements else self._shared_pass or Pass()
         # With until_empty this may be a web process or a test, whose logging and connections are not ours.
         with (
             nullcontext() if until_empty else counting_repeats(),
@@ -313,13 +320,18 @@ class Worker:
         It either waits in memory or is given back with ``Source.retry()``.
         """
         item = received.item
-        if interrupted := self._waiting.interrupted_wait(received):
+        if self._pass and self._pass.is_left(received):
+            if item.ordering_key is not None:
+                self._waiting.block(Blocked(item, inf))
+        elif interrupted := self._waiting.interrupted_wait(received):
             until, attempt = interrupted
             self._retry_in_place(received.at_attempt(attempt), until)
         elif item.ordering_key is not None and (seconds := _seconds_until(item.hold_until)) > 0:
             again = partial(self._handle, [received])
             self._waiting.block(Blocked(item, monotonic() + seconds, again))
         elif item.due_at and (delay := item.due_at - datetime.now(UTC)).total_seconds() > 0:
+            if self._pass:
+                self._pass.leave(received)
             self._settle(item, Postpone(delay, ""), received.message.attempt)
         else:
             return False
@@ -374,6 +386,8 @@ class Worker:
     def _carry_out(self, received: Received, disposition: Disposition) -> None:
         self._count += 1
         attempt = received.message.attempt
+        if self._pass:
+            self._pass.record(received, disposition)
         if self.source.is_lost(received.item):
             return
         if isinstance(disposition, RetryLater | Postpone) and received.retries_in_place:
@@ -387,6 +401,7 @@ class Worker:
 
     def _retry_in_place(self, again: Received, until: float, *, is_postponed: bool = False) -> None:
         then = partial(self._handle_alone, again)
+        until = inf if is_postponed and self._pass else until
         self._waiting.block(Blocked(again.item, until, then, again, is_postponed))
 
     def _settle(self, item: Incoming, disposition: Disposition, attempt: int) -> None:
@@ -489,6 +504,14 @@ def share_process(workers: Sequence[Worker]) -> None:
     turns = Turns() if len(workers) > 1 else None
     for worker in workers:
         worker._handlers.turns = turns
+
+
+def share_pass(workers: Sequence[Worker]) -> Pass:
+    """Make all runs of these workers with ``until_empty`` parts of one ``Pass``, and return it."""
+    shared = Pass()
+    for worker in workers:
+        worker._shared_pass = shared
+    return shared
 
 
 def _seconds_until(time: datetime | None) -> float:

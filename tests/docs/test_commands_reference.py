@@ -22,7 +22,9 @@ def test_every_command_has_a_section_with_the_options_of_its_parser() -> None:
 
 def test_the_keys_of_the_json_are_those_of_the_stats() -> None:
     described = PAGE.partition("The JSON object")[2].partition("\n## ")[0]
-    source = (ROOT / "django_outbox" / "operations" / "monitoring" / "stats.py").read_text(encoding="utf-8")
+    source = (ROOT / "django_outbox" / "operations" / "monitoring" / "stats.py").read_text(
+        encoding="utf-8"
+    )
     body = source.partition("\nclass Stats:")[2].partition("def as_json")[2].partition("\ndef ")[0]
     keys = re.findall(r'^            "(\w+)":', body, re.MULTILINE)
     keys.append("problems")  # The command adds it.

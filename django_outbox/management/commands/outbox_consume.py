@@ -48,7 +48,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail
-from django_outbox.transports.worker import Worker, share_process
+from django_outbox.transports.worker import Worker, share_pass, share_process
 
 #: A process may prefetch at most this many times ``--max-messages`` from RabbitMQ.
 _MOST_RETURNED: Final = 4
@@ -208,8 +208,19 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
         ) from error
     prefetch = _prefetch(first, options)
     workers = [first if prefetch == options["prefetch"] else receiver(prefetch)]
-    workers += [receiver(prefetch) for _ in range(options["concurrency"] - 1)]
+    threads = 1 if options["once"] and _has_rabbitmq_partitions(first) else options["concurrency"]
+    workers += [receiver(prefetch) for _ in range(threads - 1)]
     return _BrokerWorkers(workers, options["max_messages"])
+
+
+def _has_rabbitmq_partitions(worker: Worker) -> bool:
+    """Return whether the worker reads a partitioned RabbitMQ queue.
+
+    As threads exit, RabbitMQ hands the failed message of a partition to each of the others in turn,
+    and counts each time towards its delivery limit. ``--once`` therefore uses only one thread.
+    """
+    source = worker.source
+    return source.transport == "rabbitmq" and any(q.is_ordered for q in source.queues.values())
 
 
 def _prefetch(worker: Worker, options: Mapping[str, Any]) -> int:
@@ -241,19 +252,26 @@ class _BrokerWorkers(Workers):
     def __init__(self, workers: Sequence[Worker], max_messages: int | None) -> None:
         super().__init__(workers, max_messages)
         share_process(workers)
+        self._pass = share_pass(workers)
         self._has_drained = False
 
     def run_due(self, stop: Stop) -> int:
         """Handle the messages that are due, and return their number.
 
-        The first call runs all workers. Later calls run only one, as does the first call if it
-        finds nothing. While the broker moves a partition from one worker to another, neither
-        receives its messages, so only a single worker can tell that no message is left.
+        The first call runs all workers and then a single one. While the broker moves a partition
+        from one worker to another, neither receives its messages, so only a single worker can tell
+        that no message is left.
+
+        Later calls run one worker, for the events that a relay has published meanwhile. They do
+        nothing once a message has been left for the next run, because it would be redelivered.
         """
+        if self._pass.has_left_messages:
+            return 0
         is_first, self._has_drained = not self._has_drained, True
-        if is_first and len(self.workers) > 1 and (count := super().run_due(stop)):
+        count = super().run_due(stop) if is_first and len(self.workers) > 1 else 0
+        if stop.is_set:
             return count
-        return self._run(self.workers[:1], stop, until_empty=True)
+        return count + self._run(self.workers[:1], stop, until_empty=True)
 
 
 def _uses_database(options: Mapping[str, Any]) -> bool:

@@ -1,6 +1,7 @@
 """The options of ``outbox_consume`` on RabbitMQ and on Kafka."""
 
 import threading
+from datetime import timedelta
 from io import StringIO
 
 import pytest
@@ -8,6 +9,8 @@ from django.core.management import CommandError, call_command
 
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
+from django_outbox.exceptions import PostponeMessage
+from django_outbox.rabbitmq.topology import WorkQueue
 from django_outbox.transports import InMemorySource, Worker
 from tests.support.deliveries import book, booked
 from tests.support.messages import received
@@ -115,6 +118,48 @@ def test_once_ends_with_one_thread_that_reads_everything(monkeypatch):
     monkeypatch.setattr(target, lambda *args, **kwargs: workers.pop(0))
     consume("ledger", "--once", "--concurrency", "2")
     assert booked() == [1]
+
+
+@pytest.mark.parametrize("threads", [1, 3])
+@pytest.mark.parametrize(
+    "error", [ValueError(), PostponeMessage(timedelta(milliseconds=1), "early")]
+)
+def test_once_attempts_an_ordered_message_once(monkeypatch, threads, error):
+    attempts = []
+
+    @consumer("#", name="ledger", retry=[600])
+    def fail(message):
+        attempts.append(message.attempt)
+        if len(attempts) > 3:
+            pytest.fail("The command does not end.")
+        raise error
+
+    workers = [Worker(InMemorySource(ordered=True)) for _ in range(threads)]
+    source = workers[0].source
+    source.send(numbered(1))
+    target = "django_outbox.management.commands.outbox_consume.receiver_for"
+    monkeypatch.setattr(target, lambda *args, **kwargs: workers.pop(0))
+    consume("ledger", "--once", "--concurrency", str(threads))
+    assert (attempts, len(source)) == ([1], 1)
+
+
+@pytest.mark.thorough
+def test_repeated_runs_of_once_do_not_dead_letter_untried_messages(plant, monkeypatch):
+    monkeypatch.setattr(WorkQueue, "is_ordered", True)  # A partition that needs no plugin.
+    calls = []
+
+    @consumer("#", name="ledger", retry=[600])
+    def fail_first(message):
+        calls.append(message.payload["n"])
+        if message.payload["n"] == 0:
+            raise ValueError
+        book(message)
+
+    publish(plant, 4)
+    for _ in range(6):  # The first message reaches its delivery limit.
+        consume(plant.queue, "--once", "--concurrency", "3")
+    assert calls == [0] * 5 + [1, 2, 3]
+    assert plant.broker.count(plant.dead_letter_queue) == 1
 
 
 @pytest.mark.deep
