@@ -59,6 +59,11 @@ def commit_callbacks(connection: BaseDatabaseWrapper) -> int:
     return len(connection.run_on_commit)
 
 
+def functions_on_commit(connection: BaseDatabaseWrapper) -> list[Callable[[], object]]:
+    """Return the ``on_commit`` callbacks of the open transaction."""
+    return [entry[1] for entry in connection.run_on_commit]
+
+
 def had_errors(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection has raised an error that may mean that it is broken."""
     return connection.errors_occurred

@@ -26,11 +26,14 @@ if TYPE_CHECKING:
         update_endpoint,
     )
     from django_outbox.webhooks.outgoing.publisher import WebhookPublisher
+    from django_outbox.webhooks.outgoing.retirement import orphaned_endpoints, retire_endpoints
 
 #: The module in ``outgoing`` that defines each name. Names that are not listed are in ``endpoints``.
 _HOMES = {
     "TENANT": "declarations",
     "WebhookPublisher": "publisher",
+    "orphaned_endpoints": "retirement",
+    "retire_endpoints": "retirement",
     "webhook_event": "declarations",
     "webhook_topics": "declarations",
 }
@@ -42,10 +45,12 @@ __all__ = [
     "delete_endpoint",
     "disable_endpoint",
     "endpoints_of",
+    "orphaned_endpoints",
     "pause_endpoint",
     "replay_events",
     "resend_event",
     "resume_endpoint",
+    "retire_endpoints",
     "rotate_secret",
     "send_test_event",
     "update_endpoint",

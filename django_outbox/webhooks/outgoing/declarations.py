@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from uuid import UUID
 
 from django.apps import apps
 from django.db.models import Model
@@ -17,6 +18,9 @@ from django_outbox.event_types.registry import InvalidEventType, all_event_types
 from django_outbox.event_types.schemas import member_at
 from django_outbox.messages import Message
 from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS
+
+if TYPE_CHECKING:
+    from django_outbox.models import OutboxMessage
 
 Definition = TypeVar("Definition", bound=type[Any])
 
@@ -50,6 +54,7 @@ class OwnerKey(NamedTuple):
 
 
 _declared: dict[tuple[str, int], Declaration] = {}
+_owner_model_callbacks: set[Callable[[], None]] = set()
 
 
 def webhook_event(
@@ -66,7 +71,8 @@ def webhook_event(
         ``enqueue()``.
     :param owner_model: The model whose primary key the field holds, as a class or as a label such as
         ``"shop.Company"``. The event then reaches only endpoints that were created for an instance of that model.
-        Without it, the event reaches only endpoints that were created for a plain id.
+        Without it, the event reaches only endpoints that were created for a plain id. Deleting an instance
+        retires its endpoints.
     :returns: A decorator that returns the class unchanged.
     :raises InvalidEventType: If ``owner`` points to a personal field or to no field of the schema, if
         ``owner_model`` is not a model, or if the event type's topic is one for Celery tasks or Django tasks.
@@ -103,9 +109,17 @@ def webhook_event(
             if problem:
                 raise InvalidEventType(each.topic, each.version, problem)
             _declared[each.topic, each.version] = Declaration(owner, label or "")
+        if label:
+            for callback in _owner_model_callbacks:
+                callback()
         return definition
 
     return declare
+
+
+def on_owner_model(callback: Callable[[], None]) -> None:
+    """Call a function after each later ``@webhook_event`` that has an ``owner_model``."""
+    _owner_model_callbacks.add(callback)
 
 
 def declared_events() -> set[tuple[str, int]]:
@@ -150,7 +164,7 @@ def forget_webhook_event(topic: str, version: int) -> None:
     _declared.pop((topic, version), None)
 
 
-def owner_of(message: Message, tenant: str) -> OwnerKey | None:
+def owner_of(message: Message | OutboxMessage, tenant: str) -> OwnerKey | None:
     """Return the owner whose webhook endpoints may receive the message.
 
     ``tenant`` is the message's tenant, or an empty string. Return None if the event type has no
@@ -168,5 +182,5 @@ def owner_of(message: Message, tenant: str) -> OwnerKey | None:
     except (ValueError, RecursionError):
         return None
     # An empty owner would match the endpoints of the tenant itself.
-    is_id = type(value) in (str, int) and value != ""
+    is_id = type(value) in (str, int, UUID) and value != ""
     return OwnerKey(declared.owner_model, str(value)) if is_id else None

@@ -40,6 +40,7 @@ from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import new_delivery
+from django_outbox.webhooks.outgoing.retirement import begin_succession
 from django_outbox.webhooks.outgoing.schedule import Schedule
 from django_outbox.webhooks.outgoing.validation import cleaned, owner_key
 from django_outbox.webhooks.signing import new_secret
@@ -95,6 +96,7 @@ def create_endpoint(
     _refuse_unknown(options, Options)
     secret = new_secret() if secret is None else secret
     values = cleaned({"owner": owner, "url": url, "topics": topics, "secret": secret, **options})
+    begin_succession(owner_key(owner), current_tenant() or "")
     database = store_for().database
     with database.transaction():
         destination = Destination.objects.using(database.alias).create(kind=KIND, name=uuid4().hex)
@@ -104,7 +106,7 @@ def create_endpoint(
 
 
 def endpoints_of(owner: Model | str | int | UUID | Owner) -> QuerySet[Endpoint]:
-    """Return the endpoints of one owner in the active tenant.
+    """Return the endpoints of one owner in the active tenant, except retired ones.
 
     Look up the endpoint that a customer asks for in this queryset, so that it cannot be somebody
     else's.
@@ -113,7 +115,9 @@ def endpoints_of(owner: Model | str | int | UUID | Owner) -> QuerySet[Endpoint]:
     :raises ValidationError: If ``owner`` is not a saved model instance, an id or ``TENANT``, or is
         ``TENANT`` while no tenant is active.
     """
-    endpoints = Endpoint.objects.using(outbox_alias()).filter(tenant=current_tenant() or "")
+    endpoints = Endpoint.objects.using(outbox_alias()).filter(
+        tenant=current_tenant() or "", retired_at=None
+    )
     return endpoints.filter(**owner_key(owner)._asdict()).order_by("pk")
 
 

@@ -19,6 +19,7 @@ from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import checks, health_events
 from django_outbox.webhooks.outgoing.models import KIND, Attempt
 from django_outbox.webhooks.outgoing.publisher import store_declarations, webhook_publishers
+from django_outbox.webhooks.outgoing.retirement import watch_owners
 from django_outbox.webhooks.outgoing.status import WebhookStatus
 
 _ACTIONS = {
@@ -43,6 +44,7 @@ def install(config: AppConfig) -> None:
     """
     checks.register()
     post_migrate.connect(store_declarations, sender=config)
+    watch_owners()
     register_runner("webhooks", _sender)
     register_expired("webhook_attempts", _expired_attempts)
     register_expired("missed_webhooks", _expired_deliveries)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import ClassVar, Final
 
 from django.db import models
 from django.utils.translation import gettext
@@ -35,6 +35,9 @@ class Endpoint(models.Model):
     Create and change endpoints with the functions in ``django_outbox.webhooks``, not with ``save()``.
     """
 
+    #: The columns to defer if an endpoint has to be loaded without the keyring.
+    ENCRYPTED: ClassVar = ("url", "secret", "old_secrets", "secret_headers")
+
     # Sharing the primary key makes ``Delivery.destination_id`` the id of the endpoint.
     destination = models.OneToOneField(
         Destination,
@@ -55,6 +58,8 @@ class Endpoint(models.Model):
     secret = EncryptedTextField(_("secret"))
     # Pairs of a replaced secret and the Unix time until which it still signs requests.
     old_secrets = EncryptedJSONField(_("old secrets"), default=list, blank=True)
+    # The extra headers of requests, by name. No function and no page returns their values.
+    secret_headers = EncryptedJSONField(_("headers"), null=True, blank=True, editable=False)
     topics = models.JSONField(_("topics"), default=list)
     personal_fields = models.JSONField(_("granted personal fields"), default=list, blank=True)
     ordered = models.BooleanField(_("ordered"), default=False)
@@ -68,6 +73,8 @@ class Endpoint(models.Model):
     # Increased by every change, so that a sender notices when it has to read the row again.
     revision = models.PositiveIntegerField(_("revision"), default=0, editable=False)
     created_at = models.DateTimeField(_("created at"), db_default=DatabaseNow())
+    # Set when the owner or the tenant is deleted. Events that were enqueued later do not reach the endpoint.
+    retired_at = models.DateTimeField(_("retired at"), null=True, blank=True, editable=False)
 
     # The failed attempts since the last success, and the time of the first of them.
     failures = models.PositiveIntegerField(_("failures in a row"), default=0)
@@ -91,6 +98,11 @@ class Endpoint(models.Model):
 
     def __str__(self) -> str:
         return gettext("Endpoint %(id)s") % {"id": self.pk}
+
+    @property
+    def header_names(self) -> list[str]:
+        """The sorted names of the extra headers that are sent to this endpoint."""
+        return sorted(self.secret_headers or ())
 
 
 class Attempt(models.Model):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any, ClassVar, Final
 
 from django.db import Error as DatabaseError
@@ -11,6 +12,7 @@ from django.db import connections, router
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
+from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.fan_out import fan_out_alias, ordering_key
 from django_outbox.deliveries.store import NewDelivery
 from django_outbox.deliveries.vendors import store_for
@@ -117,8 +119,11 @@ def create_deliveries(messages: Sequence[Message]) -> None:
     rows = [
         new_delivery(endpoint_id, message, is_ordered=is_ordered)
         for message, audience in addressed
-        for endpoint_id, patterns, is_ordered in endpoints.get(audience, ())
+        for endpoint_id, patterns, is_ordered, retired_at in endpoints.get(audience, ())
         if any(matches(pattern, message.topic) for pattern in patterns)
+        and (
+            retired_at is None or (message.created_at and message.created_at <= as_utc(retired_at))
+        )
     ]
     if rows:
         store_for(fan_out_alias()).insert(rows)
@@ -159,19 +164,19 @@ def store_declarations(*, using: str, **kwargs: Any) -> None:
 
 def _endpoints_of(
     audiences: set[tuple[OwnerKey, str]],
-) -> dict[tuple[OwnerKey, str], list[tuple[int, list[str], bool]]]:
+) -> dict[tuple[OwnerKey, str], list[tuple[int, list[str], bool, datetime | None]]]:
     """Return the webhook endpoints of each (owner, tenant) pair.
 
-    Each endpoint is a tuple of its id, its topic patterns and its ``ordered`` option.
+    Each endpoint is a tuple of its id, its topic patterns, its ``ordered`` option and its ``retired_at``.
     """
     found = defaultdict(list)
     for chunk in chunks(sorted(audiences)):
         owners, tenants = {key.owner for key, _ in chunk}, {tenant for _, tenant in chunk}
         rows = Endpoint.objects.using(fan_out_alias()).filter(owner__in=owners, tenant__in=tenants)
         wanted = set(chunk)
-        for model, owner, tenant, pk, topics, ordered in rows.values_list(
-            "owner_model", "owner", "tenant", "pk", "topics", "ordered"
+        for model, owner, tenant, pk, topics, ordered, retired_at in rows.values_list(
+            "owner_model", "owner", "tenant", "pk", "topics", "ordered", "retired_at"
         ):
             if (audience := (OwnerKey(model, owner), tenant)) in wanted:
-                found[audience].append((pk, topics, ordered))
+                found[audience].append((pk, topics, ordered, retired_at))
     return found

@@ -1,0 +1,245 @@
+"""Retire the endpoints of a deleted owner or tenant, so that a successor with the same key cannot inherit them.
+
+A retired endpoint gets only the events that were enqueued up to its ``retired_at``. The deleting
+transaction may enqueue a last event, such as ``account.closed``, after the deletion. Each such event
+moves ``retired_at`` forward in that transaction, so nothing is left to do after the commit.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from datetime import datetime
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from django.apps import apps
+from django.core.exceptions import ValidationError
+from django.db import connections, router, transaction
+from django.db.models import Model, QuerySet
+from django.db.models.signals import class_prepared, post_delete, post_save
+
+from django_outbox.databases import compat, outbox_alias
+from django_outbox.databases.base import chunks
+from django_outbox.databases.clock import as_parameter, read_clock
+from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.models import OutboxMessage
+from django_outbox.signals import message_enqueued
+from django_outbox.tenants import TENANT_HEADER, current_tenant
+from django_outbox.webhooks.outgoing.declarations import (
+    Owner,
+    OwnerKey,
+    model_label,
+    on_owner_model,
+    owner_models,
+    owner_of,
+)
+from django_outbox.webhooks.outgoing.models import Endpoint
+from django_outbox.webhooks.outgoing.validation import owner_key
+
+
+def retire_endpoints(owner: Model | str | int | UUID | Owner) -> int:
+    """Retire the endpoints of one owner in the active tenant, and return their number.
+
+    Call this in the transaction that deletes an owner with a plain id. Deleting an instance of an
+    ``owner_model`` retires its endpoints automatically.
+
+    The endpoints still get the events that were enqueued earlier or by this transaction, but no
+    later event, and ``endpoints_of()`` omits them. This cannot be undone.
+
+    :param owner: The owner, in the form that was passed to ``create_endpoint``.
+    :raises ValidationError: If ``owner`` is not a saved model instance, an id or ``TENANT``.
+    """
+    owned = _in_service(outbox_alias()).filter(**owner_key(owner)._asdict())
+    return _retire(owned.filter(tenant=current_tenant() or ""))
+
+
+def retire_endpoints_of_tenant(tenant: str, *, using: str | None = None) -> int:
+    """Retire all endpoints of a tenant, whoever owns them, and return their number.
+
+    The tenant does not have to exist. The change is part of the caller's transaction, if there is one.
+
+    :param tenant: The tenant's name.
+    :param using: The alias of the outbox's database, by default the one that the routers choose.
+    """
+    alias = using or outbox_alias()
+    return _retire(_in_service(alias).filter(tenant=tenant)) if tenant and _is_in(alias) else 0
+
+
+def orphaned_endpoints(using: str | None = None) -> list[Endpoint]:
+    """Return the endpoints of all tenants that are not retired, although their owner or tenant does not exist.
+
+    An owner with a plain id cannot be looked up, so its endpoints are returned only if their tenant is missing.
+
+    :param using: The alias of the outbox's database, by default the one that the routers choose.
+    """
+    endpoints = _in_service(using or outbox_alias())
+    groups = defaultdict[tuple[str, str], list[tuple[int, str]]](list)
+    for pk, tenant, label, owner in endpoints.values_list("pk", "tenant", "owner_model", "owner"):
+        groups[tenant, label].append((pk, owner))
+    ids = []
+    for (tenant, label), rows in groups.items():
+        missing = _missing_owners(tenant, label, {owner for _, owner in rows})
+        ids += [pk for pk, owner in rows if owner in missing]
+    endpoints = endpoints.defer(*Endpoint.ENCRYPTED).order_by("pk")
+    return [each for chunk in chunks(sorted(ids)) for each in endpoints.filter(pk__in=chunk)]
+
+
+def watch_owners() -> None:
+    """Retire endpoints whenever an instance of an ``owner_model`` is deleted."""
+    on_owner_model(_watch_all)
+    class_prepared.connect(_watch)
+    _watch_all()
+
+
+def begin_succession(owner: OwnerKey, tenant: str | None) -> None:
+    """Note that the owner's key is in use again, in this tenant or, for None, in all tenants.
+
+    The events that the current transaction enqueues from now on belong to the successor.
+    """
+    for retirement in _uncommitted(outbox_alias()):
+        for audience in list(retirement.endpoints):
+            if audience[0] == owner and tenant in (None, audience[1]):
+                del retirement.endpoints[audience]
+
+
+class _Retirement:
+    """The ids of the endpoints that an open transaction has retired, by owner and tenant.
+
+    It is registered with ``on_commit()``, so that Django forgets it when the transaction ends or its
+    savepoint is rolled back.
+    """
+
+    def __init__(self) -> None:
+        self.endpoints = defaultdict[tuple[OwnerKey, str], list[int]](list)
+
+    def __call__(self) -> None:
+        self.endpoints.clear()  # A TestCase calls the callbacks without removing them.
+
+
+def _uncommitted(alias: str) -> Iterator[_Retirement]:
+    callbacks = compat.functions_on_commit(connections[alias])
+    return (each for each in callbacks if isinstance(each, _Retirement))
+
+
+def _in_service(alias: str) -> QuerySet[Endpoint]:
+    return Endpoint.objects.using(alias).filter(retired_at=None)
+
+
+def _is_in(alias: str) -> bool:
+    """Return whether the endpoints' table belongs in this database and its active schema."""
+    return connections[alias].vendor != "mongodb" and router.allow_migrate_model(alias, Endpoint)
+
+
+def _retire(endpoints: QuerySet[Endpoint]) -> int:
+    alias, retirement = endpoints.db, _Retirement()
+    rows = list(endpoints.values_list("pk", "owner_model", "owner", "tenant"))
+    if not rows:
+        return 0
+    for pk, label, owner, tenant in rows:
+        retirement.endpoints[OwnerKey(label, owner), tenant].append(pk)
+    # Not connected earlier, because any receiver makes enqueue() slower.
+    message_enqueued.connect(_include_enqueued)
+    with transaction.atomic(using=alias):
+        _set_retired_at(alias, [row[0] for row in rows], read_clock(alias))
+        transaction.on_commit(retirement, using=alias)
+    return len(rows)
+
+
+def _set_retired_at(alias: str, ids: Sequence[int], now: datetime) -> None:
+    for chunk in chunks(sorted(ids)):
+        rows = Endpoint.objects.using(alias).filter(pk__in=chunk)
+        rows.update(retired_at=as_parameter(now, connections[alias]))
+    # SQLite's clock counts milliseconds, and a later event must not get the same timestamp.
+    while read_clock(alias) == now:
+        pass
+
+
+def _include_enqueued(*, messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
+    """Let the endpoints that this transaction has retired get the events that it has just enqueued."""
+    alias = outbox_alias()
+    if not (retirements := list(_uncommitted(alias))):
+        return
+    ids = set[int]()
+    for message in messages:
+        tenant = str(message.headers.get(TENANT_HEADER, "")) if configured() else ""
+        if owner := owner_of(message, tenant):
+            ids.update(pk for each in retirements for pk in each.endpoints.get((owner, tenant), ()))
+    if ids:
+        _set_retired_at(alias, list(ids), read_clock(alias))
+
+
+def _watch_all() -> None:
+    for models in list(apps.all_models.values()):
+        for model in list(models.values()):
+            _watch(model)
+
+
+def _watch(sender: type[Model], **kwargs: Any) -> None:
+    # A receiver for all senders would turn off Django's fast deletes for every model. A proxy model sends its
+    # own signals. The models of migrations have another registry.
+    if sender._meta.apps is apps and model_label(sender) in owner_models():
+        post_delete.connect(_owner_deleted, sender=sender)
+        post_save.connect(_owner_saved, sender=sender)
+
+
+def _owner_deleted(sender: type[Model], instance: Model, using: str, **kwargs: Any) -> None:
+    if (label := model_label(sender)) is None or label not in owner_models():
+        return
+    retire = partial(_retire_deleted, sender, OwnerKey(label, str(instance.pk)), current_tenant())
+    if using == outbox_alias():
+        retire()
+    else:  # The deletion may still be rolled back, and the outbox's database would not be.
+        transaction.on_commit(retire, using=using)
+
+
+def _retire_deleted(model: type[Model], owner: OwnerKey, tenant: str | None) -> None:
+    hook = configured()
+    with _activated(tenant):
+        if not _is_in(alias := outbox_alias()):
+            return
+        owned = _in_service(alias).filter(**owner._asdict())
+        tenants = {tenant or ""}
+        if hook is not None and hook.is_shared(model):
+            # is_shared() may be true of a table that is not shared, so each tenant's own view decides.
+            others = set(owned.values_list("tenant", flat=True)) - tenants
+            tenants |= {t for t in others if _missing_owners(t, owner.owner_model, {owner.owner})}
+        _retire(owned.filter(tenant__in=tenants))
+
+
+def _owner_saved(sender: type[Model], instance: Model, created: bool, **kwargs: Any) -> None:
+    if created and (label := model_label(sender)):
+        hook = configured()
+        tenant = None if hook is None or hook.is_shared(sender) else current_tenant()
+        begin_succession(OwnerKey(label, str(instance.pk)), tenant)
+
+
+def _activated(tenant: str | None) -> AbstractContextManager[object]:
+    hook = configured()
+    return hook.activate(tenant) if hook and tenant != current_tenant() else nullcontext()
+
+
+def _missing_owners(tenant: str, label: str, owners: set[str]) -> set[str]:
+    """Return those of the owners that do not exist in the tenant, or all if the tenant or the model does not."""
+    try:
+        with _activated(tenant or None):
+            return owners - _existing(label, owners) if label else set()
+    except UnknownTenant:
+        return owners
+
+
+def _existing(label: str, owners: set[str]) -> set[str]:
+    if model_label(label) is None:
+        return set()
+    model, keys = apps.get_model(label), {}
+    for owner in owners:
+        try:
+            keys[model._meta.pk.to_python(owner)] = owner
+        except ValidationError:
+            continue
+    # The model's managers may hide rows, and a replica may not have them yet.
+    rows = QuerySet[Model](model, using=router.db_for_write(model)).values_list("pk", flat=True)
+    found = (pk for chunk in chunks(list(keys)) for pk in rows.filter(pk__in=chunk))
+    return {keys[pk] for pk in found if pk in keys}

@@ -1,0 +1,105 @@
+"""The endpoints of a deleted owner or tenant get its earlier events, and none of a successor's."""
+
+import pytest
+from django.contrib.auth.models import Group, User
+from django.db import connection, transaction
+from django.db.models.deletion import Collector
+
+from django_outbox import webhooks
+from django_outbox.models import AuditEntry
+from django_outbox.webhooks.models import Endpoint
+from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
+from tests.support.tenants import HOOK, SharedTables, tenant
+from tests.support.webhooks import place, send
+
+
+def received(receiver):
+    send()
+    return sorted((each.path, each.data["n"]) for each in receiver.requests)
+
+
+def user(pk=7):
+    return User.objects.create(pk=pk, username=str(pk))
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_a_successor_inherits_nothing(endpoint, receiver, model_owners, settings, use_tz):
+    settings.USE_TZ = use_tz
+    endpoint("/old", owner=user()), endpoint("/group", owner=Group.objects.create(pk=7))
+    place(7, "earlier")
+    with transaction.atomic():
+        User.objects.all().delete()
+        place(7, "closed")
+    place(7, "later")
+    successor = user()
+    assert not webhooks.endpoints_of(successor).exists()
+    assert webhooks.endpoints_of(Group(pk=7)).exists()
+    assert received(receiver) == [("/old", "closed"), ("/old", "earlier")]
+
+
+def test_a_successor_in_the_same_transaction_inherits_nothing(endpoint, receiver, model_owners):
+    endpoint(owner=(first := user()))
+    with transaction.atomic():
+        first.delete()
+        place(7, "closed"), user(), place(7, "opened")
+    assert received(receiver) == [("/", "closed")]
+
+
+def test_a_deletion_that_is_rolled_back_retires_nothing(endpoint, receiver, model_owners):
+    endpoint(owner=user())
+    with transaction.atomic():
+        with transaction.atomic():
+            User.objects.get().delete()
+            transaction.set_rollback(True)
+        place(7, 1)
+    place(7, 2)
+    assert received(receiver) == [("/", 1), ("/", 2)]
+
+
+def test_other_models_keep_their_fast_deletes(model_owners):
+    assert Collector("default").can_fast_delete(AuditEntry.objects.all())
+
+
+def test_a_plain_id_is_retired_by_a_call(endpoint, receiver):
+    endpoint("/old"), endpoint("/other", owner="b")
+    with transaction.atomic():
+        assert webhooks.retire_endpoints("a") == 1
+        place(n="closed"), endpoint("/new"), place(n="opened")
+    place("b", "kept")
+    assert received(receiver) == [
+        *(("/new", "closed"), ("/new", "opened"), ("/old", "closed"), ("/other", "kept"))
+    ]
+
+
+def test_a_tenants_endpoints_are_retired_together(endpoint, receiver, settings):
+    settings.OUTBOX_TENANTS = HOOK
+    for name in ("acme", "beta"):
+        with tenant(name):
+            endpoint(f"/{name}"), place(n=1)
+    assert [retire_endpoints_of_tenant("acme") for _ in range(2)] == [1, 0]
+    for name in ("acme", "beta"):
+        with tenant(name):
+            place(n=2)
+    assert received(receiver) == [("/acme", 1), ("/beta", 1), ("/beta", 2)]
+
+
+def test_a_shared_owner_is_retired_in_every_tenant(endpoint, model_owners, settings):
+    settings.OUTBOX_TENANTS, owner = HOOK, user()
+    for name in ("acme", "beta"):
+        with tenant(name):
+            endpoint(owner=owner)
+    owner.delete()
+    assert not Endpoint.objects.filter(retired_at=None).exists()
+
+
+def test_orphans_are_found(endpoint, model_owners, settings, monkeypatch):
+    settings.OUTBOX_TENANTS = HOOK
+    endpoint(owner=user(1)), endpoint(owner="plain"), endpoint(owner=(deleted := user(2)))
+    deleted.delete()
+    orphans = [endpoint(owner=user(3)), endpoint(owner=User(pk="no number"))]
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM auth_user WHERE id = 3")
+    with tenant("beta"):
+        orphans.append(endpoint(owner="plain"))
+    monkeypatch.setattr(SharedTables, "names", lambda self: ["acme"])
+    assert webhooks.orphaned_endpoints() == orphans
