@@ -46,6 +46,7 @@ class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
         *("count", "skipped", "result", "details"),
     )
     readonly_fields = ("who", "what", "result")
+    filters_by_tenant = True
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[AuditEntry]:
         """Return the entries that the active tenant may see."""

@@ -22,6 +22,7 @@ from django_outbox.admin.lists import CappedPaginator
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
+from django_outbox.tenants import confined_tenant
 
 Row = TypeVar("Row", bound=Model)
 
@@ -62,6 +63,8 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER  # facets count the table
     actions: tuple[str, ...] = ()
+    #: Whether ``get_queryset()`` leaves out the rows of other tenants.
+    filters_by_tenant = False
 
     class Media:
         css = {"all": ["django_outbox/admin.css"]}
@@ -84,7 +87,7 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         # Keep POST data, such as a searched personal value or a reason, out of error reports.
         @sensitive_post_parameters()
         def wrapper(request: HttpRequest, **kwargs: Any) -> HttpResponse:
-            if not self.has_view_permission(request):
+            if self.is_closed_to_tenant() or not self.has_view_permission(request):
                 raise PermissionDenied
             return view(self, request, **kwargs)
 
@@ -130,8 +133,18 @@ class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
         return reverse(name, args=[pk], current_app=self.admin_site.name)
 
     def may(self, request: HttpRequest, what: str) -> bool:
-        """Return whether the user has the permission ``<what>_<model>``."""
-        return request.user.has_perm(f"django_outbox.{what}_{self.opts.model_name}")
+        """Return whether the user has the permission ``<what>_<model>``, and may use it in the
+        active tenant.
+        """
+        permission = f"{self.opts.app_label}.{what}_{self.opts.model_name}"
+        return not self.is_closed_to_tenant() and request.user.has_perm(permission)
+
+    def is_closed_to_tenant(self) -> bool:
+        """Return whether the pages are refused, because they would show other tenants' rows.
+
+        This is not a permission, because a tenant's own superuser has every permission.
+        """
+        return not self.filters_by_tenant and confined_tenant(self.model) is not None
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Return False, because rows are created only by application code."""

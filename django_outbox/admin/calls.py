@@ -28,6 +28,7 @@ from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.dead_letters.actions import shortfall
 from django_outbox.operations.dead_letters.calls import requeue_for, resolution
 from django_outbox.operations.messages.selection import every_message
+from django_outbox.tenants import confined_tenant
 
 if TYPE_CHECKING:
     from django.urls import URLPattern
@@ -263,7 +264,7 @@ def _requeue(
     which = ", ".join(f"{call.consumer}: {call.message_id}" for call in calls)
     audit_selection(request, which, gettext("Requeue"), reason)
     try:
-        visits = requeue_for(calls)
+        visits = requeue_for(calls, with_brokers=confined_tenant() is None)
     except OutboxError as error:
         admin.message_user(request, str(error), messages.ERROR)
         return 0

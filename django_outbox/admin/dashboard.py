@@ -38,6 +38,7 @@ from django_outbox.operations.monitoring.stats import (
 )
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.routing import EVERY_TOPIC
+from django_outbox.tenants import confined_tenant
 from django_outbox.times import in_words, local
 
 # Charts are rendered as SVG without scripts or style attributes. Their colours are in admin.css.
@@ -114,10 +115,15 @@ def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     With the query parameter ``brief``, render only the status sentence that the message list shows.
     """
     if "brief" in request.GET:
-        level, sentence = headline(diagnose(collect_status()))
+        level, sentence = headline(diagnose(_status()))
         context = {"level": level, "sentence": sentence, "is_brief": True}
         return _respond(admin, request, "status.html", context)
     return _respond(admin, request, "panel.html", _figures(admin, request))
+
+
+def _status() -> Stats:
+    """Return the statistics that the active tenant may see. A broker's queues serve all tenants."""
+    return collect_status(with_brokers=confined_tenant() is None)
 
 
 def _respond(
@@ -129,7 +135,7 @@ def _respond(
 
 
 def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
-    stats = collect_status()
+    stats = _status()
     diagnoses = diagnose(stats)
     level, sentence = headline(diagnoses)
     minutes = published_by_minute(every_message(), stats.taken_at)

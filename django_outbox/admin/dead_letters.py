@@ -44,6 +44,7 @@ from django_outbox.operations.dead_letters.actions import FoundLetters, Group, c
 from django_outbox.operations.dead_letters.queues import ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.tenants import confined_tenant
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +92,12 @@ _REVEAL = "reveal"
 _GROUPS_SHOWN = 5
 
 
+def _stores() -> AllDeadLetters:
+    """Return the dead letters that the active tenant may use. A broker has those of all tenants."""
+    with_brokers = confined_tenant() is None
+    return AllDeadLetters(needs_database=True, is_bounded=True, with_brokers=with_brokers)
+
+
 class BulkOnLetters(BulkAction):
     """The admin's bulk action that requeues or discards the dead letters of one queue, on a broker
     or in the database.
@@ -109,7 +116,7 @@ class BulkOnLetters(BulkAction):
     def work(self, step: Step) -> bool:
         """Requeue or discard the next dead letters, and return whether the action is complete."""
         plan, queue = step.plan, step.plan["queue"]
-        stores = AllDeadLetters(needs_database=True, is_bounded=True)
+        stores = _stores()
         if queue not in stores.queues():
             return True  # A queue that is not in the settings is listed only while it has dead letters.
         selection = replace(Selection.from_json(plan[SELECTION]), after=plan["after"])
@@ -170,7 +177,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         ],
     }
     try:
-        stores = AllDeadLetters(needs_database=True, is_bounded=True)
+        stores = _stores()
         queues = stores.queues()
         if selection is not None and queues:
             queue = form.cleaned_data["queue"] or stores.first_with_letters() or queues[0]

@@ -16,10 +16,17 @@ from django.db import router
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.encryption.tenancy import configured
 from django_outbox.models import ProcessedMessage
+from django_outbox.tenants import operator_tenants
 
 
 def check_hook(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that ``OUTBOX_TENANTS`` is valid, and that it is set if django-tenants is installed."""
+    if operator_tenants() is None:
+        yield checks.Warning(
+            "OUTBOX_OPERATOR_TENANTS is ignored, because it is not a list of tenant names.",
+            hint='Write OUTBOX_OPERATOR_TENANTS = ["name"].',
+            id="django_outbox.W052",
+        )
     try:
         hook = configured()
     except ImproperlyConfigured as error:

@@ -28,7 +28,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.prune import register_expired
-from django_outbox.tenants import current_tenant, sharing_tenant
+from django_outbox.tenants import confined_tenant, current_tenant, sharing_tenant
 from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
@@ -119,10 +119,10 @@ def entries() -> QuerySet[AuditEntry]:
     """Return the audit log entries that may be shown.
 
     If a tenant is active and shares the table with others, these are only its own entries.
-    Otherwise they are all entries.
+    Otherwise, and for a tenant in ``OUTBOX_OPERATOR_TENANTS``, they are all entries.
     """
     rows = AuditEntry.objects.using(outbox_alias())
-    tenant = sharing_tenant(AuditEntry)
+    tenant = confined_tenant(AuditEntry)
     return rows if tenant is None else rows.filter(tenant=tenant[:255])
 
 

@@ -27,17 +27,22 @@ _PAIRS: Final = 500_000
 
 
 def requeue_for(
-    calls: Sequence[ExternalCall], reason: str = "", *, is_bounded: bool = True
+    calls: Sequence[ExternalCall],
+    reason: str = "",
+    *,
+    is_bounded: bool = True,
+    with_brokers: bool = True,
 ) -> dict[str, Visit]:
     """Requeue the dead letters of the messages for which these external requests were made.
 
     Only the dead-letter queues of the consumer that made a request are searched. If ``is_bounded``
-    is true, only the first ``REACH`` dead letters of a broker's queue are read.
+    is true, only the first ``REACH`` dead letters of a broker's queue are read. If ``with_brokers``
+    is false, none are.
 
     Return a ``Visit`` with the counts for each queue name. If a broker is unreachable, the error is
     in ``Visit.interruption`` and is not raised.
     """
-    stores = AllDeadLetters(needs_database=True, is_bounded=is_bounded)
+    stores = AllDeadLetters(needs_database=True, is_bounded=is_bounded, with_brokers=with_brokers)
     wanted: defaultdict[str, set[UUID]] = defaultdict(set)
     for consumer in {call.consumer for call in calls}:
         for queue in _queues_of(consumer, stores.queues()):

@@ -31,10 +31,13 @@ class AllDeadLetters:
         can reach its dead letters while its database is down.
     :param is_bounded: If true, read only the first messages of each broker queue, so that a web
         request stays short.
+    :param with_brokers: If false, leave out the brokers' queues, which hold messages of all tenants.
     :raises ImproperlyConfiguredOutbox: If the broker settings are invalid.
     """
 
-    def __init__(self, *, needs_database: bool = False, is_bounded: bool = False) -> None:
+    def __init__(
+        self, *, needs_database: bool = False, is_bounded: bool = False, with_brokers: bool = True
+    ) -> None:
         delivers = uses_deliveries(outbox_settings())
         self._tables: list[SearchableStore] = []
         if delivers or needs_database:
@@ -44,7 +47,9 @@ class AllDeadLetters:
         self._in_tables = {queue: store for store in self._tables for queue in store.queues()}
         needs_no_broker = delivers or bool(self._in_tables)
         # A project that has neither tables nor a broker gets the broker's error, which names the setting.
-        is_absent = needs_no_broker and not any(each.is_configured for each in all_brokers())
+        is_absent = not with_brokers or (
+            needs_no_broker and not any(each.is_configured for each in all_brokers())
+        )
         suffix, reach = ON_BROKER if keeps_in_table() else "", REACH if is_bounded else None
         self._brokers = (
             None if is_absent else BrokerQueues(dead_letters(), suffix=suffix, reach=reach)

@@ -8,7 +8,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import PauseKind
-from django_outbox.operations.monitoring.backlog import delivery_rows, read_brokers
+from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.flow import (
     QUEUE,
@@ -21,7 +21,7 @@ from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_
 from django_outbox.operations.pauses.targets import broker_queues
 
 
-def collect_status(*, database: str | None = None) -> Stats:
+def collect_status(*, database: str | None = None, with_brokers: bool = True) -> Stats:
     """Return the statistics of the outbox, its relays, the brokers' queues and the consumers.
 
     Each ``StatusExtension`` that an app has registered adds its own values.
@@ -29,11 +29,13 @@ def collect_status(*, database: str | None = None) -> Stats:
     Brokers that are down delay this function by at most two seconds.
 
     :param database: The database alias. The default is the database that the outbox writes to.
+    :param with_brokers: If false, leave out the brokers' queues.
     """
     alias = database or outbox_alias()
     stats = replace(collect_stats(database=alias), consumers=consumer_processes(alias))
     deliveries = delivery_rows(stats, alias)
-    brokers = read_brokers(reported_queues(stats.consumers, stats.taken_at))
+    reported = reported_queues(stats.consumers, stats.taken_at)
+    brokers = read_brokers(reported) if with_brokers else BrokerReadings()
     stats = replace(stats, pauses=tuple(map(_with_queues, stats.pauses)))
     rows = with_reports([*deliveries, *brokers.rows], stats.consumers, stats.taken_at)
     stats = replace(

@@ -32,7 +32,7 @@ from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.tenancy import configured
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.tenants import current_tenant
+from django_outbox.tenants import confined_tenant, current_tenant
 from django_outbox.webhooks.outgoing import endpoints as api
 from django_outbox.webhooks.outgoing.bulk_replay import BulkReplay
 from django_outbox.webhooks.outgoing.declarations import owner_models
@@ -58,9 +58,14 @@ def _may(request: HttpRequest, what: str) -> bool:
     return request.user.has_perm(f"{_APP}.{what}_endpoint")
 
 
+def _only_tenant() -> str | None:
+    """Return the tenant to whose endpoints the pages are limited, or None if they show all."""
+    return confined_tenant(None if configured() else Endpoint)
+
+
 def _visible_endpoints() -> QuerySet[Endpoint]:
     endpoints = Endpoint.objects.using(outbox_alias()).defer("url", "secret", "old_secrets")
-    tenant = current_tenant()
+    tenant = _only_tenant()
     return endpoints if tenant is None else endpoints.filter(tenant=tenant)
 
 
@@ -197,17 +202,24 @@ class EndpointAdmin(_ModelAdmin):
         """
         return _visible_endpoints().order_by(*self.ordering)
 
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may add an endpoint that gets no events of other tenants.
+
+        Without ``OUTBOX_TENANTS``, an endpoint in a shared table would belong to no tenant.
+        """
+        return _only_tenant() in (None, current_tenant()) and super().has_add_permission(request)
+
     def get_list_display(self, request: HttpRequest) -> Any:
         """Return the columns of the list of endpoints.
 
         ``owner_model`` is included if an event type declares one. ``tenant`` is included if the
-        project has tenants and none is active.
+        list shows the endpoints of several tenants.
         """
         return (
             *self.list_display[:1],
             *["owner_model"] * any(owner_models()),
             *self.list_display[1:],
-            *["tenant"] * (configured() is not None and not current_tenant()),
+            *["tenant"] * (configured() is not None and not _only_tenant()),
         )
 
     def get_fieldsets(self, request: HttpRequest, obj: Endpoint | None = None) -> Any:
@@ -470,10 +482,7 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
     search_help_text = _("Search by message id, which the receiver sees as webhook-id.")
     ordering = ("-id",)
     actions = ("resend",)
-
-    def may(self, request: HttpRequest, what: str) -> bool:
-        """Return whether the user has the permission ``<what>_attempt``."""
-        return request.user.has_perm(f"{_APP}.{what}_attempt")
+    filters_by_tenant = True
 
     def has_operate_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may resend events."""
@@ -481,7 +490,7 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Attempt]:
         """Return the attempts of the active tenant's endpoints, or all if no tenant is active."""
-        attempts, tenant = Attempt.objects.using(outbox_alias()).defer("response"), current_tenant()
+        attempts, tenant = Attempt.objects.using(outbox_alias()).defer("response"), _only_tenant()
         return attempts if tenant is None else attempts.filter(endpoint__tenant=tenant)
 
     def get_fields(self, request: HttpRequest, obj: Attempt | None = None) -> Any:

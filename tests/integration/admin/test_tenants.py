@@ -1,0 +1,107 @@
+"""What a superuser can reach in the admin while a tenant is active."""
+
+import re
+from uuid import uuid4
+
+import pika
+import pytest
+from django.contrib import admin
+from django.core import checks
+
+from django_outbox.models import Pause
+from django_outbox.operations.audit import audited
+from tests.integration.admin.conftest import LIST, make
+from tests.support.plants import Plant
+from tests.support.tenants import HOOK, SharedTables, tenant
+
+LOG = "/admin/django_outbox/auditentry/"
+PAUSE = "/admin/django_outbox/pause/new/", {"kind": "topic", "name": "a.#", "reason": "x"}
+
+
+class OwnTables(SharedTables):
+    def is_shared(self, model):
+        return False
+
+
+@pytest.fixture
+def owner(database, settings, admin_client):
+    settings.OUTBOX_TENANTS = HOOK
+    return admin_client
+
+
+def addresses(pk):
+    """Every page of the app, so that a page that is added later is covered too."""
+    values = {"key": uuid4(), "name": "discard"}
+    for model, pages in admin.site._registry.items():
+        if model._meta.app_label == "django_outbox" and model._meta.model_name != "auditentry":
+            for each in filter(lambda each: each.name, pages.get_urls()):
+                route = re.sub(
+                    r"<\w+:(\w+)>", lambda m: str(values.get(m[1], pk)), str(each.pattern)
+                )
+                yield f"/admin/django_outbox/{model._meta.model_name}/{route}"
+
+
+def test_every_page_of_a_shared_outbox_is_refused(owner):
+    message = make()
+    with tenant("acme"):
+        answers = {
+            (address, ask.__name__): ask(address, follow=True)
+            for address in addresses(message.pk)
+            for ask in (owner.get, owner.post)
+        }
+        assert owner.post(*PAUSE).status_code == 403
+        menu = owner.get("/admin/").text
+
+    assert len(answers) > 80
+    # Django leads from the history of a row that does not exist to the index page.
+    assert not [
+        key
+        for key, answer in answers.items()
+        if answer.status_code != 403 and answer.redirect_chain != [("/admin/", 302)]
+    ]
+    assert set(re.findall(r"/admin/django_outbox/\w+/", menu)) == {LOG}
+    assert not Pause.objects.exists()
+
+
+@pytest.mark.parametrize("name", [None, "beta"])
+def test_the_whole_outbox_is_operated_without_a_tenant_or_from_a_named_one(owner, settings, name):
+    settings.OUTBOX_OPERATOR_TENANTS = ["beta"]
+    message = make()
+    with tenant("acme"), audited("pause", "what acme did"):
+        assert owner.get(LIST).status_code == 403
+
+    with tenant(name):
+        assert "Jane Doe" in owner.get(f"{LIST}{message.pk}/change/").text
+        assert "what acme did" in owner.get(LOG).text
+        owner.post(*PAUSE)
+    assert Pause.objects.exists()
+
+
+def test_a_setting_that_is_not_a_list_names_no_operator(owner, settings):
+    settings.OUTBOX_OPERATOR_TENANTS = "acme"
+
+    with tenant("acme"):
+        assert owner.get(LIST).status_code == 403
+    assert "django_outbox.W052" in [each.id for each in checks.run_checks()]
+
+
+def test_a_tenant_with_its_own_outbox_does_not_reach_the_broker(owner, settings, rabbitmq):
+    plant = Plant(rabbitmq, TYPE="classic")
+    settings.OUTBOX = {"TOPOLOGY": plant.settings}
+    settings.OUTBOX_TENANTS = f"{__name__}.OwnTables"
+    letter = pika.BasicProperties(message_id=str(uuid4()), type="of.beta")
+    plant.send_to_queue(b"{}", letter, plant.dead_letter_queue)
+    plant.wait_for_dead(1)
+    page = f"{LIST}dead-letters/?queue={plant.dead_letter_queue}"
+    try:
+        assert "of.beta" in owner.get(page).text
+        assert plant.queue in owner.get(f"{LIST}dashboard/").text
+        with tenant("acme"):
+            assert owner.get(f"{LIST}{make().pk}/change/").status_code == 200
+            assert "of.beta" not in owner.get(page).text
+            assert plant.queue not in owner.get(f"{LIST}dashboard/").text
+            discard = {"action": "discard", "reason": "x", "_selected_action": letter.message_id}
+            owner.post(page, discard)
+        assert plant.broker.count(plant.dead_letter_queue) == 1
+    finally:
+        plant.remove()
