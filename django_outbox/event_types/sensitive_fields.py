@@ -177,6 +177,24 @@ class SensitiveFields:
         """Return whether the schema describes the field at the JSON pointer."""
         return pointer != "" and all(position.described for position in self._along(pointer))
 
+    def can_select(self, pattern: str) -> bool:
+        """Return whether a JSON pointer, in which ``*`` is any name or index, can match a described field.
+
+        A field inside a personal field does not count, because that is encrypted as a whole.
+        """
+        positions = {self._root}
+        for step in pattern.split("/")[1:]:
+            plain = [each for each in positions if not each.marks]
+            if step == "*":
+                nodes = self.reachable((n for each in plain for n in each.described), _OF_THE_VALUE)
+                keywords = [each for each in _OF_ANYTHING if each not in _OF_THE_VALUE]
+                positions = {
+                    self.position([n]) for node in nodes for n in _subschemas(node, keywords)
+                }
+            else:
+                positions = {self._step(each, step) for each in plain}
+        return any(each.described for each in positions)
+
     def wire_schema(self, sealed: Schema, sealed_secret: Schema | None = None) -> dict[str, Any]:
         """Return the schema of the payload as it is sent, with its personal fields encrypted.
 
@@ -247,11 +265,14 @@ class SensitiveFields:
     def _along(self, pointer: str) -> Iterator[_PayloadPosition]:
         position = self._root
         for step in pointer.split("/")[1:]:
-            name = unescape_step(step)
-            index = position_of(name)
-            items = [] if index is None else position.describing_item(index)
-            position = self.position(position.describing_member(name) + items)
+            position = self._step(position, step)
             yield position
+
+    def _step(self, position: _PayloadPosition, step: str) -> _PayloadPosition:
+        name = unescape_step(step)
+        index = position_of(name)
+        items = [] if index is None else position.describing_item(index)
+        return self.position(position.describing_member(name) + items)
 
     def _resolve(self, reference: str) -> Any:
         reference = local_reference(reference, self._schema)

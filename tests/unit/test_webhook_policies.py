@@ -7,7 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox.webhooks import signing
 from django_outbox.webhooks.outgoing.addresses import AddressPolicy
+from django_outbox.webhooks.outgoing.headers import keeps_headers
+from django_outbox.webhooks.outgoing.payloads import is_granted
 from django_outbox.webhooks.outgoing.policy import (
     ErrorClass,
     Result,
@@ -144,3 +147,43 @@ def test_only_signs_of_an_outage_hold_back_an_endpoint_for_long():
     assert [endpoint_wait(failure(), n, delays) for n in (1, 3, 10**9)] == [1, 4, 60]
     assert [endpoint_wait(failure(503), n, delays) for n in (1, 3)] == [1, 4]
     assert [endpoint_wait(failure(400), n, delays) for n in (1, 3, 10**9)] == [0, 0, 1]
+
+
+def test_only_a_whole_signature_is_accepted():
+    def accepts(header):
+        return signing.is_signed([b"key"], "id", 1, b"{}", header)
+
+    valid = signing.signature(b"key", "id", 1, b"{}")
+    assert accepts(valid)
+    assert not any(accepts(valid[:length]) for length in range(len(valid)))
+    assert not accepts(valid + "A")
+    for index in range(len(valid)):
+        assert not accepts(f"{valid[:index]}!{valid[index + 1 :]}")
+
+
+@pytest.mark.parametrize(
+    ("grant", "opened"),
+    [
+        ("/address/city", ["/address/city"]),
+        ("/address/*", ["/address/city", "/address/cityblock", "/address/street"]),
+        ("/address", ["/address", "/address/city", "/address/cityblock", "/address/street"]),
+    ],
+)
+def test_a_grant_opens_neither_its_parent_nor_its_siblings(grant, opened):
+    fields = ["/address", "/address/city", "/address/cityblock", "/address/street", "/addressee"]
+    assert [each for each in fields if is_granted(each, [grant])] == opened
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_kept"),
+    [
+        ("https://a.test/x", "https://A.test:443/y", True),
+        ("http://a.test/", "https://a.test/", True),
+        ("https://a.test/", "http://a.test/", False),
+        ("https://a.test/", "https://a.test:8443/", False),
+        ("https://a.test/", "https://a.test@b.test/", False),
+        ("", "https://a.test/", False),
+    ],
+)
+def test_headers_stay_with_their_host(old, new, is_kept):
+    assert keeps_headers(old, new) is is_kept

@@ -36,8 +36,8 @@ class CapturedWebhook:
     url: str = field(repr=False)
     topic: str
     headers: dict[str, str] = field(repr=False)
-    """The headers ``webhook-id``, ``webhook-timestamp`` and ``webhook-signature``. The signature is
-    valid.
+    """The headers ``webhook-id``, ``webhook-timestamp`` and ``webhook-signature``, and the endpoint's own
+    headers. The signature is valid.
     """
     body: bytes = field(repr=False)
 
@@ -77,7 +77,7 @@ def _deliver(store: DeliveryStore, target: Target, lease: Lease) -> Iterator[Cap
     while claimed := _claim(store, target, lease):
         for message in filter(None, (each.message for each in claimed)):
             body = build(message)
-            headers = target.signed_headers(str(message.id), now, body)
+            headers = target.headers_for(str(message.id), now, body)
             yield CapturedWebhook(target.id, target.url, message.topic, headers, body)
         record(store, [Sent(target, each, Result(now, 0.0, 200)) for each in claimed], {target.id})
 

@@ -2,30 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from django.conf import settings as django_settings
 from django.core import checks
-from django.db import connections, router
+from django.db import DatabaseError, connections, router, transaction
 
 from django_outbox import conf
 from django_outbox.databases import outbox_alias
+from django_outbox.event_types.registry import all_event_types
 from django_outbox.models import Delivery
 from django_outbox.routing import Kind
 from django_outbox.webhooks.conf import settings_problems, webhook_settings
-from django_outbox.webhooks.outgoing.declarations import TENANT, declared_owners, webhook_topics
+from django_outbox.webhooks.outgoing.declarations import (
+    TENANT,
+    declared_events,
+    declared_owners,
+    webhook_topics,
+)
 from django_outbox.webhooks.outgoing.health_events import TOPICS
 from django_outbox.webhooks.outgoing.models import Endpoint
+from django_outbox.webhooks.outgoing.payloads import useless_grants
 from django_outbox.webhooks.outgoing.publisher import BACKEND, webhook_publishers
+from django_outbox.webhooks.outgoing.retirement import orphaned_endpoints
 
 
 def register() -> None:
     """Register the checks with Django."""
     checks.register(check_sending, "django_outbox")
     checks.register(check_address_policy, "django_outbox", deploy=True)
+    checks.register(check_endpoints, checks.Tags.database)
 
 
 def check_sending(**kwargs: Any) -> list[checks.CheckMessage]:
@@ -36,7 +47,7 @@ def check_sending(**kwargs: Any) -> list[checks.CheckMessage]:
     """
     if conf.settings_problems() or settings_problems():
         return []
-    return [*_declarations(), *(_sending() if webhook_publishers() else ())]
+    return [*_declarations(), *_versions(), *(_sending() if webhook_publishers() else ())]
 
 
 def check_address_policy(**kwargs: Any) -> list[checks.CheckMessage]:
@@ -58,6 +69,65 @@ def check_address_policy(**kwargs: Any) -> list[checks.CheckMessage]:
             id="django_outbox_webhooks.W003",
         )
     ]
+
+
+def check_endpoints(
+    *, databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[checks.CheckMessage]:
+    """Warn about stored endpoints whose owner or tenant is gone, or whose grants match no field."""
+    if conf.settings_problems() or settings_problems() or not webhook_publishers():
+        return []
+    found: list[checks.CheckMessage] = []
+    for alias in databases or ():
+        if connections[alias].vendor != "mongodb" and router.allow_migrate_model(alias, Endpoint):
+            # migrate runs this check before it has created the tables and columns.
+            with suppress(DatabaseError), transaction.atomic(using=alias):
+                found += _stored_endpoints(alias)
+    return found
+
+
+def _stored_endpoints(alias: str) -> Iterator[checks.CheckMessage]:
+    if orphans := [each.pk for each in orphaned_endpoints(alias)]:
+        yield checks.Warning(
+            f"The owner or tenant of these webhook endpoints in the database {alias!r} does not exist:"
+            f" {_listed(orphans)}. A new owner or tenant with the same key would inherit them.",
+            hint="Pass each of django_outbox.webhooks.orphaned_endpoints() to delete_endpoint(). If you have"
+            " renamed the owner's model, update Endpoint.owner_model instead.",
+            id="django_outbox_webhooks.W008",
+        )
+    rows = Endpoint.objects.using(alias).filter(retired_at=None).order_by("pk")
+    ids_by_grant = defaultdict(list)
+    for pk, grants in rows.values_list("pk", "personal_fields"):
+        for grant in grants:
+            ids_by_grant[grant].append(pk)
+    for grant in useless_grants(list(ids_by_grant)):
+        yield checks.Warning(
+            f"The grant {grant!r} matches no field of a webhook event, so it grants nothing to these endpoints"
+            f" in the database {alias!r}: {_listed(ids_by_grant[grant])}.",
+            hint="Correct or remove it with update_endpoint(personal_fields=…), or in the admin.",
+            id="django_outbox_webhooks.W009",
+        )
+
+
+def _listed(ids: Sequence[int], most: int = 20) -> str:
+    rest = f" and {len(ids) - most:,} more" if len(ids) > most else ""
+    return ", ".join(map(str, ids[:most])) + rest
+
+
+def _versions() -> Iterator[checks.CheckMessage]:
+    declared = declared_events()
+    for each in all_event_types():
+        older = [
+            version for topic, version in declared if topic == each.topic and version < each.version
+        ]
+        if older and (each.topic, each.version) not in declared:
+            yield checks.Warning(
+                f"Version {max(older)} of the event type {each.topic!r} is sent as a webhook, but version"
+                f" {each.version} is not. Endpoints get no event that is enqueued in version {each.version}.",
+                hint="Add @webhook_event to the new version too. If customers must not get it, silence this"
+                " check.",
+                id="django_outbox_webhooks.W007",
+            )
 
 
 def _declarations() -> Iterator[checks.CheckMessage]:

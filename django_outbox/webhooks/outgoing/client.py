@@ -6,11 +6,17 @@ import asyncio
 import errno
 import socket
 import ssl
+import string
 import time
-from functools import lru_cache
-from typing import Any, Final
+from base64 import b64encode
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 import aiohttp
+from aiohttp.connector import Connection
 from yarl import URL
 
 from django_outbox.webhooks.conf import WebhookSettings
@@ -20,6 +26,7 @@ from django_outbox.webhooks.outgoing.policy import (
     error_of_status,
     read_retry_after,
 )
+from django_outbox.webhooks.outgoing.status_line import StatusLineReader
 from django_outbox.webhooks.outgoing.targets import Target
 
 #: A response of up to this many bytes is read to its end, so that its connection can be reused.
@@ -27,6 +34,8 @@ _READ_BYTES: Final = 4096
 #: Seconds for which an idle connection is kept. Many servers close one after five seconds, and a
 #: request on such a connection would fail.
 KEEP_ALIVE: Final = 4.0
+#: The function to call with the status of the request that the current task is making.
+_on_status: Final = ContextVar[Callable[[int], None]]("on_status")
 
 
 @lru_cache(maxsize=4)
@@ -38,6 +47,37 @@ def tls_context(ca_file: str | None) -> ssl.SSLContext:
     return context
 
 
+class _Connector(aiohttp.TCPConnector):
+    """Reports the status line of each answer, even if aiohttp cannot parse what follows it."""
+
+    async def connect(self, *args: Any, **kwargs: Any) -> Connection:
+        connection = await super().connect(*args, **kwargs)
+        if connection.transport is not None:
+            StatusLineReader.watch(connection.transport, _on_status.get())
+        return connection
+
+
+class _Address(NamedTuple):
+    """An endpoint's URL without its user name and password, and the header that replaces them."""
+
+    url: URL
+    headers: dict[str, str]
+
+    @classmethod
+    def of(cls, text: str) -> _Address:
+        """Parse a URL. Only characters outside ASCII are encoded, so that a token is sent as it was written."""
+        __traceback_hide__ = True
+        parts, headers = urlsplit(text), {}
+        if parts.username or parts.password:
+            # aiohttp would convert the credentials to Latin-1.
+            pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+            headers["Authorization"] = f"Basic {b64encode(pair).decode()}"
+        origin = URL(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}")
+        rest = f"{parts.path}?{parts.query}" if parts.query else parts.path
+        url = URL(str(origin).rstrip("/") + quote(rest, safe=string.punctuation), encoded=True)
+        return cls(url, headers)
+
+
 class Client:
     """An HTTP client that sends signed webhooks to one endpoint and keeps its connections open.
 
@@ -47,8 +87,8 @@ class Client:
     def __init__(self, settings: WebhookSettings) -> None:
         self._settings = settings
         self._policy = settings.address_policy
-        self._url: tuple[str, URL | None] = ("", None)
-        connector = aiohttp.TCPConnector(
+        self._address: tuple[str, _Address | None] = ("", None)
+        connector = _Connector(
             limit=0,
             ssl=tls_context(settings.ca_file),
             keepalive_timeout=KEEP_ALIVE,
@@ -80,15 +120,18 @@ class Client:
         """
         __traceback_hide__ = True
         result, began = Result(time.time(), 0.0), time.monotonic()
+        _on_status.set(partial(_set_status, result))
         try:
-            if (url := self._allowed_url(target.url)) is None:
+            if (address := self._allowed_address(target.url)) is None:
                 result.error = ErrorClass.NOT_ALLOWED
                 return result
-            headers = self._headers | target.signed_headers(webhook_id, result.started_at, body)
+            headers = self._headers | target.headers_for(webhook_id, result.started_at, body)
+            if not any(name.lower() == "authorization" for name in target.headers):
+                headers |= address.headers
             async with (
                 asyncio.timeout(self._settings.timeout),
                 self._session.post(
-                    url, data=body, headers=headers, allow_redirects=False
+                    address.url, data=body, headers=headers, allow_redirects=False
                 ) as answer,
             ):
                 await self._read(answer, result)
@@ -105,7 +148,7 @@ class Client:
 
     async def _read(self, answer: aiohttp.ClientResponse, result: Result) -> None:
         settings = self._settings
-        result.status, result.error = answer.status, error_of_status(answer.status)
+        _set_status(result, answer.status)
         if result.error and (header := answer.headers.get("Retry-After")):
             result.retry_after = read_retry_after(header, time.time(), settings.max_retry_after)
         left = max(_READ_BYTES, settings.response_bytes)
@@ -114,14 +157,13 @@ class Client:
             left -= len(chunk)
             result.response += chunk[: settings.response_bytes - len(result.response)]
 
-    def _allowed_url(self, url: str) -> URL | None:
+    def _allowed_address(self, url: str) -> _Address | None:
         """Return the parsed URL, or None if the settings no longer allow it."""
         __traceback_hide__ = True
-        if url != self._url[0]:
+        if url != self._address[0]:
             is_allowed = self._policy.url_problem(url) is None
-            # A token in the URL must be sent exactly as it was written.
-            self._url = url, URL(url, encoded=url.isascii()) if is_allowed else None
-        return self._url[1]
+            self._address = url, _Address.of(url) if is_allowed else None
+        return self._address[1]
 
     def _guarded_socket(self, address: tuple[Any, ...]) -> socket.socket:
         """Return an unconnected socket for this result of ``getaddrinfo()``.
@@ -132,6 +174,10 @@ class Client:
         if not self._policy.allows(host):
             raise PermissionError(errno.EACCES, "The address is not allowed for webhooks")
         return socket.socket(family, kind, protocol)
+
+
+def _set_status(result: Result, status: int) -> None:
+    result.status, result.error = status, error_of_status(status)
 
 
 def _class_of(error: Exception) -> ErrorClass:

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import datetime, timedelta
 from functools import partial
+from math import inf
 from typing import Any, Final, TypedDict, Unpack
 from uuid import UUID, uuid4
 
@@ -25,6 +26,8 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.deliveries import changes
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.tenancy import configured
 from django_outbox.messages import Message
 from django_outbox.models import (
@@ -38,6 +41,7 @@ from django_outbox.models import (
 from django_outbox.producer import uuid7
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner
+from django_outbox.webhooks.outgoing.headers import keeps_headers
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import new_delivery
 from django_outbox.webhooks.outgoing.retirement import begin_succession
@@ -56,6 +60,7 @@ class Options(TypedDict, total=False):
     """The optional keyword arguments of ``create_endpoint``."""
 
     description: str
+    headers: Mapping[str, str] | None
     personal_fields: Sequence[str]
     ordered: bool
     max_concurrency: int
@@ -86,7 +91,8 @@ def create_endpoint(
     :param url: Where the requests are sent.
     :param topics: Topics or topic patterns, such as ``["invoice.*"]``. Each must match a webhook event type.
     :param secret: A secret to keep using, in the form ``whsec_…``. By default a new one is generated.
-    :param options: ``description``; ``personal_fields``, the JSON pointers of the personal fields that the
+    :param options: ``description``; ``headers``, a dict of extra headers for each request, such as
+        ``Authorization``; ``personal_fields``, the JSON pointers of the personal fields that the
         endpoint receives, or ``["*"]`` for all; ``ordered``, whether the events of one aggregate are sent in
         order; ``max_concurrency``, 10 by default; and ``rate_limit`` in requests per second.
     :returns: The ``Endpoint``. Show its ``secret`` to the customer.
@@ -127,16 +133,34 @@ def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
     Events that are already waiting go to the new URL, with the new ``personal_fields``. New
     ``topics`` and a new value of ``ordered`` apply only to later events.
 
+    ``headers`` replaces all extra headers. If the URL gets another host or port and you do not pass
+    ``headers``, the stored ones are deleted.
+
     :raises ValidationError: If a value is invalid. Nothing is changed then.
     """
     __traceback_hide__ = True
     _refuse_unknown(values, Changes)
     new = cleaned(values)
-    with _locked(endpoint) as (_, save):
-        if "url" in new:
-            _mark_due(endpoint, ends_wait=True)
+    with _locked(endpoint) as (row, save):
+        old_url = _readable_url(row) if "url" in new else ""
+        if is_moved := new.get("url", old_url) != old_url:
             new |= _NO_FAILURES
+            if not keeps_headers(old_url, new["url"]):
+                new.setdefault("secret_headers", None)
+        is_faster = (new.get("rate_limit", row.rate_limit) or inf) > (row.rate_limit or inf)
+        if is_moved or is_faster:
+            _mark_due(endpoint, ends_wait=True)
         save(**new)
+
+
+def _readable_url(endpoint: Endpoint) -> str:
+    """Return the stored URL, or an empty string if it cannot be decrypted, so that it can still be replaced."""
+    try:
+        with opened_values():
+            rows = Endpoint.objects.using(outbox_alias()).values_list("url", flat=True)
+            return str(rows.get(pk=endpoint.pk))
+    except EncryptionError:
+        return ""
 
 
 def delete_endpoint(endpoint: Endpoint) -> None:
@@ -358,13 +382,13 @@ def _after_commit(work: Callable[[], None]) -> None:
 def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]]:
     """Lock the endpoint's row in a transaction, and yield ``(row, save)``.
 
-    ``row`` has the current ``state`` and ``revision``. ``save(**values)`` writes these values and
+    ``row`` has the current ``state``, ``revision`` and ``rate_limit``. ``save(**values)`` writes these values and
     the next revision to the database, and sets them on ``endpoint`` too.
     """
     alias = outbox_alias()
     rows = Endpoint.objects.using(alias).filter(pk=endpoint.pk)
     with database_for(alias).transaction():
-        row = rows.select_for_update().only("state", "revision").get()
+        row = rows.select_for_update().only("state", "revision", "rate_limit").get()
 
         def save(**values: Any) -> None:
             __traceback_hide__ = True

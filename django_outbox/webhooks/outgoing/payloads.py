@@ -19,6 +19,7 @@ from django_outbox.event_types.sealing import (
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.messages import Message, read_json
 from django_outbox.tenants import in_tenant_of
+from django_outbox.webhooks.outgoing.declarations import webhook_topics
 
 #: The entry in ``Endpoint.personal_fields`` that allows an endpoint to receive every personal
 #: field.
@@ -71,6 +72,14 @@ def is_granted(pointer: str, grants: Sequence[str]) -> bool:
         ):
             return True
     return False
+
+
+def useless_grants(grants: Sequence[str]) -> list[str]:
+    """Return those of the grants that match no field of any event type that is sent as a webhook."""
+    topics = set(webhook_topics())
+    schemas = [each.sensitive_fields for each in all_event_types() if each.topic in topics]
+    pointers = (each for each in grants if each != ALL_FIELDS)
+    return [each for each in pointers if not any(fields.can_select(each) for fields in schemas)]
 
 
 def _with_granted_fields(message: Message, grants: Sequence[str]) -> str:

@@ -31,15 +31,16 @@ _NEWS: Final = timedelta(days=1)
 #: The maximum number of endpoints that are inspected to find the oldest due delivery.
 _INSPECTED: Final = 1000
 _ACTIVE, _DISABLED = Q(state=EndpointState.ACTIVE), Q(state=EndpointState.DISABLED)
+_IN_SERVICE: Final = Q(retired_at=None)
 _STATES: Final = {
-    "healthy": _ACTIVE & Q(is_failing=False),
-    "failing": _ACTIVE & Q(is_failing=True),
+    "healthy": _ACTIVE & _IN_SERVICE & Q(is_failing=False),
+    "failing": _ACTIVE & _IN_SERVICE & Q(is_failing=True),
     "paused": Q(state=EndpointState.PAUSED),
-    "disabled": _DISABLED,
+    "disabled": _DISABLED & _IN_SERVICE,
 }
 _COUNTED: Final = {
     **_STATES,
-    "newly_disabled": _DISABLED
+    "newly_disabled": _STATES["disabled"]
     & ~Q(disabled_reason="operator")
     & Q(state_changed_at__gt=DatabaseNow() - _NEWS),
     "unreadable": _ACTIVE & Q(last_error=UNREADABLE),

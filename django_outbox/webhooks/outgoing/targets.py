@@ -31,11 +31,17 @@ class Target:
     keys: list[tuple[bytes, float]] = field(repr=False)
     """Each signing key, with the Unix time until which it is used."""
 
-    def signed_headers(self, webhook_id: str, now: float, body: bytes) -> dict[str, str]:
-        """Return the Standard Webhooks headers, signed with each key that is in use at the Unix time ``now``."""
+    headers: dict[str, str] = field(default_factory=dict, repr=False)
+    """The endpoint's own headers."""
+
+    def headers_for(self, webhook_id: str, now: float, body: bytes) -> dict[str, str]:
+        """Return the endpoint's own headers and the Standard Webhooks headers of a request.
+
+        It is signed with each key that is in use at the Unix time ``now``.
+        """
         __traceback_hide__ = True
         keys = [key for key, until in self.keys if until > now]
-        return signed_headers(keys, webhook_id, int(now), body)
+        return self.headers | signed_headers(keys, webhook_id, int(now), body)
 
 
 def read_targets(endpoints: QuerySet[Endpoint]) -> tuple[list[Target], dict[int, Exception]]:
@@ -66,15 +72,14 @@ def _read(endpoints: QuerySet[Endpoint]) -> list[Target]:
             "failures",
             "is_failing",
             "last_error",
-            "url",
-            "secret",
-            "old_secrets",
         ),
+        *Endpoint.ENCRYPTED,
     )
     targets = []
     with opened_values():
         for row in map(dict, rows):
             secrets = [(row.pop("secret"), inf), *row.pop("old_secrets")]
             keys = [(key_of(secret), until) for secret, until in secrets]
-            targets.append(Target(id=row.pop("pk"), keys=keys, **row))
+            headers = row.pop("secret_headers") or {}
+            targets.append(Target(id=row.pop("pk"), keys=keys, headers=headers, **row))
     return targets

@@ -21,12 +21,15 @@ from django_outbox.webhooks.outgoing.declarations import (
     owner_models,
     webhook_topics,
 )
-from django_outbox.webhooks.outgoing.payloads import ALL_FIELDS
+from django_outbox.webhooks.outgoing.headers import cleaned_headers
+from django_outbox.webhooks.outgoing.payloads import ALL_FIELDS, useless_grants
 from django_outbox.webhooks.signing import key_of
 
 MAX_CONCURRENCY: Final = 100
 _MOST_ITEMS: Final = 200
 _LONGEST_TEXT: Final = 255
+#: The arguments that are stored under another name.
+_COLUMNS: Final = {"headers": "secret_headers"}
 
 
 def cleaned(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -39,7 +42,11 @@ def cleaned(values: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in values.items():
         try:
             result = _CLEANERS[name](value)
-            clean |= result._asdict() if isinstance(result, OwnerKey) else {name: result}
+            clean |= (
+                result._asdict()
+                if isinstance(result, OwnerKey)
+                else {_COLUMNS.get(name, name): result}
+            )
         except ValidationError as error:
             errors[name] = error.with_traceback(None)
     if errors:
@@ -136,6 +143,12 @@ def _personal_fields(value: Any) -> list[str]:
     if not all(each == ALL_FIELDS or each.startswith("/") for each in grants):
         problem = _("Name each field by a JSON pointer such as /customer/email, or all by *.")
         raise ValidationError(problem, "invalid")
+    if useless := useless_grants(grants):
+        problem = _(
+            "“%(grant)s” matches no field of an event that is sent as a webhook. Check its spelling. If it"
+            " is part of a personal field, grant that field as a whole."
+        )
+        raise ValidationError(problem, "unknown_field", {"grant": useless[0]})
     return grants
 
 
@@ -185,6 +198,7 @@ def _overlap(value: Any) -> timedelta:
 _CLEANERS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "owner": _owner,
     "url": _url,
+    "headers": cleaned_headers,
     "topics": _topics,
     "secret": _secret,
     "description": _description,

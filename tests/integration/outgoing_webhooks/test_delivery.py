@@ -175,7 +175,7 @@ def test_no_header_trace_or_cookie_leaves_the_project(endpoint, receiver):
 
 def test_personal_fields_are_sent_only_where_they_are_granted(endpoint, receiver):
     endpoint("/none"), endpoint("/all", personal_fields=["*"])
-    endpoint("/some", personal_fields=["/people/*/name", "/phones/1", "/e"])
+    endpoint("/some", personal_fields=["/people/*/name", "/phones/1"])
     add_person()
 
     send()

@@ -16,11 +16,21 @@ from django.db import connection, transaction
 from django.utils.functional import SimpleLazyObject
 
 from django_outbox import webhooks
-from django_outbox.event_types.registry import InvalidEventType, find_event_type
+from django_outbox.event_types.registry import (
+    InvalidEventType,
+    event_type,
+    find_event_type,
+    forget_event_type,
+)
 from django_outbox.models import Destination, OutboxMessage
 from django_outbox.webhooks.checks import check_setup
 from django_outbox.webhooks.models import Endpoint
-from django_outbox.webhooks.outgoing.checks import check_address_policy, check_sending
+from django_outbox.webhooks.outgoing.checks import (
+    check_address_policy,
+    check_endpoints,
+    check_sending,
+)
+from django_outbox.webhooks.outgoing.declarations import forget_webhook_event
 from tests.support.tenants import HOOK, tenant
 from tests.support.webhooks import event_types, place, send
 
@@ -96,6 +106,33 @@ def test_plain_ids_from_different_fields_get_a_warning():
     assert ids(check_sending()) == ["W006"]
     webhooks.webhook_event(owner="/n", owner_model=User)(definition)
     assert check_sending() == []
+
+
+def test_a_newer_version_without_the_decorator_gets_a_warning():
+    definition = event_type("order.paid", version=2)(
+        type("V2", (), {"schema": find_event_type("order.paid", 1).definition.schema})
+    )
+    try:
+        assert ids(check_sending()) == ["W007"]
+        webhooks.webhook_event(owner="/account")(definition)
+        assert check_sending() == []
+    finally:
+        forget_event_type("order.paid", 2), forget_webhook_event("order.paid", 2)
+
+
+@pytest.mark.parametrize(
+    "grant", ["/emial", "/e", "/", "/email/", "/email/*", "/people/name", "/people/*/nam"]
+)
+def test_a_grant_that_matches_no_field_is_refused_or_reported(endpoint, grant):
+    made = endpoint(personal_fields=["/*", "/people", "/*/*/name", "/people/0/name", "/phones/*"])
+    assert check_endpoints(databases=["default"]) == []
+    with pytest.raises(ValidationError) as raised:
+        webhooks.update_endpoint(made, personal_fields=["/email", grant])
+    assert [each.params for each in raised.value.error_dict["personal_fields"]] == [
+        {"grant": grant}
+    ]
+    Endpoint.objects.update(personal_fields=[grant])
+    assert ids(check_endpoints(databases=["default"])) == ["W009"]
 
 
 def test_an_endpoint_is_created_in_the_callers_transaction(endpoint):

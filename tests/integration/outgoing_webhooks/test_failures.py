@@ -177,7 +177,7 @@ def test_one_deadline_covers_the_request_and_an_answer_is_read_in_part(
     first = Attempt.objects.filter(number=1).order_by("endpoint_id")
     assert [each.error for each in first] == [
         "timeout",
-        "timeout",
+        "",
         "",
         "",
         "protocol",

@@ -8,6 +8,7 @@ from django.db.models.deletion import Collector
 from django_outbox import webhooks
 from django_outbox.models import AuditEntry
 from django_outbox.webhooks.models import Endpoint
+from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
 from tests.support.tenants import HOOK, SharedTables, tenant
 from tests.support.webhooks import place, send
@@ -103,3 +104,6 @@ def test_orphans_are_found(endpoint, model_owners, settings, monkeypatch):
         orphans.append(endpoint(owner="plain"))
     monkeypatch.setattr(SharedTables, "names", lambda self: ["acme"])
     assert webhooks.orphaned_endpoints() == orphans
+    [warning] = check_endpoints(databases=["default"])
+    assert warning.id.endswith("W008")
+    assert ", ".join(str(each.pk) for each in orphans) in warning.msg
