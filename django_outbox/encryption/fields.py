@@ -57,10 +57,11 @@ from django_outbox.encryption.masking import (
     masking,
     must_open,
 )
-from django_outbox.encryption.subjects import Erased, declaration
+from django_outbox.encryption.subjects import Erased, declaration, owners
 from django_outbox.encryption.subjects import fields as subject_fields
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.fields import Owned
+from django_outbox.encryption.subjects.ids import subject_column
 
 logger = logging.getLogger("django_outbox.encryption")
 
@@ -112,6 +113,8 @@ class EncryptedField(models.Field):
     descriptor_class = overwrites.EncryptedAttribute
     #: If this field is a copy in a history table, the context of the field that it was copied from.
     original_context: str | None = None
+    #: If this field is a copy in a history table, the model that it was copied from.
+    original_model: type[models.Model] | None = None
 
     def __init__(
         self,
@@ -161,7 +164,7 @@ class EncryptedField(models.Field):
         """
         copied_from = getattr(self, "model", None)
         if copied_from is not None and not copied_from._meta.abstract:
-            self.original_context = self.seal_context
+            self.original_context, self.original_model = self.seal_context, copied_from
         super().contribute_to_class(cls, name, *args, **kw)
         for cached in (
             "blind_index",
@@ -331,9 +334,10 @@ class EncryptedField(models.Field):
     def _for_subject(self, value: Any, owner: models.Model | None, connection: Any) -> Any:
         """Encrypt the value with the key of the person whose id is in the instance ``owner``.
 
-        Raise ``InvalidSubject`` if there is no such id, unless the value is empty or the field's
-        default. Raise ``SubjectErased`` if the person is erased, unless the value is empty or is
-        for a history table.
+        A row that has lost its id stays with the person whose key it uses. Without such a person,
+        raise ``InvalidSubject``, unless the value is empty, the field's default or unchanged. Raise
+        ``SubjectErased`` if the person is erased, unless the value is empty or is for a history
+        table.
         """
         __traceback_hide__ = True
         using = connection.alias
@@ -346,10 +350,12 @@ class EncryptedField(models.Field):
                 value = self.from_plaintext(self.decrypt(self._stored(value, using), keyring()))
         if not subject_fields.needs_key(value):
             return self.get_db_prep_value(value, connection)
+        # Empty and default values are not personal, and migrations write them without an instance.
+        is_impersonal = subject_fields.is_empty(value) or value == self.default
+        if subject is None and owner is not None and not (is_impersonal and owner._state.adding):
+            subject = owners.former_subject(self, owner, using)
         if subject is None:
-            # Empty and default values are not personal, and migrations write them without an
-            # instance, so use the keyring.
-            if subject_fields.is_empty(value) or value == self.default:
+            if is_impersonal or (owner is not None and owners.is_stored(self, owner, value, using)):
                 return self.get_db_prep_value(value, connection)
             raise InvalidSubject(self._why_no_subject(owner), place=self.seal_context)
         key = subject_fields.secret_for(self, subject, using)
@@ -372,7 +378,7 @@ class EncryptedField(models.Field):
                 "update() and expressions do not say whose key should encrypt the value. Assign the"
                 " value to instances, and use save() or bulk_update()."
             )
-        name = subject_fields.subject_column(self).name
+        name = subject_column(self).name
         return f"the value is encrypted with a person's key, so {name!r} must be set before saving."
 
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:

@@ -23,6 +23,7 @@ from django_outbox.encryption.guards.uniqueness import (
 from django_outbox.encryption.masking import ERASED_REFUSED, MASK, MASK_REFUSED, StoredValue
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.subjects import fields as subject_fields
+from django_outbox.encryption.subjects.ids import subject_column
 
 
 def install() -> None:
@@ -101,17 +102,21 @@ def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
     __traceback_hide__ = True
     values = original(serializer, data)
     model, instance = serializer.Meta.model, _instance_of(serializer)
-    owned = subject_fields.subject_fields_of(model)
+    names = {each.source: name for name, each in serializer.fields.items() if each.source in values}
     errors = {}
-    for field in serializer.fields.values() if owned else ():
-        for source in (each for each in owned if each.name == field.source and each.name in values):
-            column = subject_fields.subject_column(source)
-            stored = None if instance is None else getattr(instance, column.attname)
-            identifier = values.get(column.name, values.get(column.attname, stored))
-            if isinstance(identifier, Model):
-                identifier = getattr(identifier, column.target_field.attname)
-            if subject_fields.is_for_erased(source, values[source.name], identifier):
-                errors[field.field_name] = [ERASED_REFUSED]
+    for source in subject_fields.subject_fields_of(model):
+        column = subject_column(source)
+        given = next((each for each in (column.name, column.attname) if each in values), None)
+        # If the request only moves the row to another person, saving encrypts the old value again.
+        name = names.get(source.name) or names.get(given)
+        if name is None:
+            continue
+        identifier = values[given] if given else getattr(instance, column.attname, None)
+        if isinstance(identifier, Model):
+            identifier = getattr(identifier, column.target_field.attname)
+        kept = source.get_default() if instance is None else vars(instance).get(source.attname)
+        if subject_fields.is_for_erased(source, values.get(source.name, kept), identifier):
+            errors[name] = [ERASED_REFUSED]
     if errors:
         from rest_framework import exceptions  # The framework is optional.
 

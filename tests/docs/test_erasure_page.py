@@ -109,12 +109,55 @@ OUTBOX_TENANTS = "django_outbox.tenants.DjangoTenants"
     assert len(list(tmp_path.glob("journal/erasures/tenant-acme/*.json"))) == 2
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize(
+on_each_database = pytest.mark.parametrize(
     "database",
     ["postgresql", *(pytest.param(each, marks=pytest.mark.deep) for each in ("mysql", "sqlite"))],
     indirect=True,
 )
+THREE_CUSTOMERS = """
+from crm.models import *
+for name in ("ada", "bob", "cem"):
+    customer = Customer.objects.create(email=f"{name}@example.com")
+    Order.objects.create(customer=customer, address=name, total=1)
+"""
+MERGE_AND_ERASE = """
+from crm.models import *
+from django_outbox.encryption import is_erased
+ada, bob, cem = Customer.objects.order_by("pk")
+addresses = Order.objects.order_by("pk").values_list("address", flat=True)
+merge(ada, bob)
+assert list(addresses.filter(customer=bob)) == ["ada", "bob"]
+erase(("customer", bob.uid))
+assert list(addresses) == ["", "", "cem"]
+assert [is_erased(("customer", each.uid)) for each in (ada, bob, cem)] == [True, True, False]
+print("left:", [each.email for each in Customer.objects.order_by("pk")])
+"""
+
+
+@pytest.mark.thorough
+@on_each_database
+def test_existing_customers_get_a_uuid_and_two_of_them_are_merged(tmp_path, database):
+    models, migration = EXAMPLES["crm/models.py"], "crm/migrations/0002_uid.py"
+    before = re.sub(r'subject=\(.*?\)|    uid = .*\n|to_field="uid"', "", models)
+    with small_project(tmp_path, database.connection.vendor, "crm") as project:
+        write_examples(project)
+        project.write("crm/models.py", before)
+        project.write("crm/admin.py", "")
+        project.run("$ makemigrations crm", "$ migrate", THREE_CUSTOMERS)
+        project.write(migration, EXAMPLES[migration])
+        project.write("crm/models.py", models + EXAMPLES["crm/models.py, continued"])
+        printed = project.run(
+            "$ makemigrations crm --noinput",
+            "$ migrate",
+            "$ check --fail-level WARNING --tag models",
+            "$ outbox_reencrypt",
+            MERGE_AND_ERASE,
+        )
+    assert "left: [<erased>, 'cem@example.com']" in printed
+
+
+@pytest.mark.thorough
+@on_each_database
 def test_a_subject_is_added_to_existing_data(tmp_path, database):
     models = EXAMPLES["crm/models.py"]
     flag = '    is_gift = EncryptedBooleanField(default=True, subject=("customer", "customer"))\n'

@@ -13,6 +13,7 @@ import json
 import logging
 from base64 import b64encode
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -30,7 +31,7 @@ from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, 
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.subjects import Subject, SubjectLike, has_uuid, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import Columns, subject_fields
+from django_outbox.encryption.subjects.columns import Columns, refuse_impossible_id, subject_fields
 from django_outbox.encryption.subjects.keys import key_rows
 
 logger = logging.getLogger("django_outbox.encryption")
@@ -97,8 +98,10 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :param dry_run: If true, only report what would be erased.
     :returns: What was erased, and which stores may still hold the person's data.
-    :raises InvalidSubject: If no field or event type names this kind of subject.
-    :raises ErasureRefused: If a row of another person is encrypted with this person's key.
+    :raises InvalidSubject: If no field or event type names this kind of subject, or if no column
+        can hold the id.
+    :raises ErasureRefused: If the erasure might destroy somebody else's data, or miss the person's
+        rows. Nothing has changed, and the message says how to resolve the doubt.
     :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
     """
     subject, using = Subject.of(subject), subject_keys.keys_alias()
@@ -115,7 +118,11 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
             rows = _rows_of(subject, using, lock=True)
         living = [row for row in rows if row.wrapped]
         report.had_key = bool(living)
-        _clean(_person(subject, rows, using), report)
+        # An unknown person's row is inserted as erased, but this is their first erasure.
+        person = _person(subject, rows, using)
+        _clean(replace(person, is_erased=person.is_erased and not is_new), report)
+        if not (report.erased or any(row.wrapped_by for row in rows)):
+            refuse_impossible_id(subject)
         if not dry_run:
             for row in rows if is_new else living:
                 _destroy(row, using)
@@ -156,7 +163,10 @@ def _rows_of(subject: Subject, using: str, *, lock: bool = False) -> list[Subjec
 
 
 def _person(subject: Subject, rows: list[SubjectKey], using: str) -> Person:
-    key_ids, is_erased = frozenset(row.id for row in rows), not any(row.wrapped for row in rows)
+    key_ids, is_erased = (
+        frozenset(row.id for row in rows),
+        bool(rows) and not any(row.wrapped for row in rows),
+    )
     return Person(subject, subject_keys.active_tenant(), using, key_ids, is_erased=is_erased)
 
 
@@ -311,7 +321,8 @@ def export_subject(subject: SubjectLike) -> dict[str, Any]:
     :returns: A dict with the keys ``subject``, ``tenant``, ``exported_at``, ``erased`` (whether the
         person is erased), ``data`` (lists of records by the name of their model) and
         ``not_searched`` (the names of the stores that the export does not cover).
-    :raises InvalidSubject: If no field or event type names this kind of subject.
+    :raises InvalidSubject: If no field or event type names this kind of subject, or if the id may
+        stand for several persons.
     :raises EncryptionError: If a value cannot be decrypted.
     """
     __traceback_hide__ = True

@@ -26,8 +26,8 @@ class Person:
     #: false when an old erasure is repeated for a person who has since got a new key from
     #: ``begin_anew()``.
     is_current: bool = True
-    #: Whether the person's keys were already erased. If so, ``ErasureRefused`` is not raised,
-    #: because refusing could no longer save anybody's data.
+    #: Whether an earlier erasure is being repeated, for example after a restore. Values of other
+    #: persons that use one of ``key_ids`` are then re-encrypted, instead of causing a refusal.
     is_erased: bool = False
 
 

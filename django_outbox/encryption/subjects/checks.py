@@ -18,11 +18,13 @@ from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import database_identity
 from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.subjects import ids
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import subject_fields
-from django_outbox.encryption.subjects.fields import subject_column
+from django_outbox.encryption.subjects.ids import subject_column
 
 _AGAIN = "Run: manage.py outbox_erase --again"
+_RECIPE = 'See "Add a UUID to an existing table" in the guide "Erase a person".'
 
 
 def register() -> None:
@@ -39,6 +41,8 @@ def _message(number: str, text: str, hint: str, about: Any = None) -> CheckMessa
 def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check each field's ``subject`` option, and the settings that per-person keys need."""
     found = [message for field in subject_fields() for message in _check_field(field)]
+    if not any(each.is_serious() for each in found):
+        found += _check_kinds()
     if conf.settings_problems() or not declared_kinds():
         return found
     if not subject_keys.is_configured():
@@ -63,9 +67,7 @@ def _check_field(field: Any) -> Iterator[CheckMessage]:
         hint = "Name the field that holds the person's id. A history table must copy that field."
         yield _message("E080", text, hint, field)
         return
-    target = column
-    while target.is_relation and not isinstance(target.remote_field.model, str):
-        target = target.target_field
+    target = ids.origin_of(column)
     if hasattr(target, "is_encrypted") or isinstance(target, EmailField | GenericIPAddressField):
         text = f"{label}: subject names {name!r}, which is personal data and would never be erased."
         yield _message("E081", text, "Use an id that says nothing, such as a UUID.", field)
@@ -73,11 +75,37 @@ def _check_field(field: Any) -> Iterator[CheckMessage]:
     is_computed = column.db_default is not NOT_PROVIDED and not column.has_default()
     if is_numbered or is_computed or column.generated:
         text = f"{label}: subject names {name!r}, which is not known before the row is inserted."
-        hint = "Add a UUIDField with default=uuid.uuid4, and name that field."
+        hint = (
+            "Name a UUIDField with default=uuid.uuid4 and unique=True. If the table has rows, a"
+            f" plain migration gives all of them the same UUID. {_RECIPE}"
+        )
         yield _message("E082", text, hint, field)
     if problem := subject_keys.database_problem(router.db_for_write(field.model)):
         hint = "A person's key must be created in the same SQL transaction as the value."
         yield _message("E083", f"{label} names a subject, but {problem}", hint, field)
+
+
+def _check_kinds() -> Iterator[CheckMessage]:
+    """Warn about models in which an id may stand for several persons, which ``erase()`` refuses."""
+    for kind in sorted({each.subject[0] for each in subject_fields()}):
+        fields = [each for each in subject_fields() if each.subject[0] == kind]
+        for field, text in ids.conflicts(fields):
+            text = f"{label_of(field)} {text} Nobody of this kind can be erased."
+            yield _message("W095", text, ids.USE_ONE_ID, field)
+        columns = dict.fromkeys(map(subject_column, filter(ids.generates_ids, fields)))
+        for column in () if any(map(_is_unique, columns)) else columns:
+            text = (
+                f"{label_of(column)} generates the ids of persons, but is not unique. A migration"
+                " or a copied row can give several persons the same id."
+            )
+            yield _message("W096", text, f"Add unique=True. {_RECIPE}", column)
+
+
+def _is_unique(column: Any) -> bool:
+    """Return whether the column is unique, alone or together with others, such as the tenant."""
+    meta = column.model._meta
+    groups = [*meta.unique_together, *(each.fields for each in meta.total_unique_constraints)]
+    return bool(column.unique) or any(column.name in each for each in groups)
 
 
 def check_journal(

@@ -10,30 +10,46 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.contrib.auth import get_user_model
-from django.core.exceptions import ValidationError
+from django.db import connections, router, transaction
 from django.db.models import Model, Q
 from django.db.models.lookups import Contains
-from django.utils.translation import gettext
+from django.utils.translation import gettext, gettext_noop
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.erasure.places import Erasure, Person
-from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject
-from django_outbox.encryption.fields import encrypted_fields
+from django_outbox.encryption.exceptions import (
+    ErasureRefused,
+    InvalidSubject,
+    KeyDestroyed,
+    SubjectErased,
+    UnknownKey,
+)
+from django_outbox.encryption.fields import column_text, encrypted_fields
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import opened_values
+from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_hidden_rows, has_table
-from django_outbox.encryption.subjects import Erased, Subject
-from django_outbox.encryption.subjects.fields import subject_column, subject_named
-from django_outbox.encryption.subjects.keys import in_chunks, key_rows
+from django_outbox.encryption.subjects import Erased, Subject, ids
+from django_outbox.encryption.subjects.fields import subject_named
+from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.encryption.subjects.keys import database_problem, in_chunks, key_rows, secret_of
 from django_outbox.encryption.tenancy import detected
+
+#: The name in ``Erasure.not_reached`` for the keys of other persons that encrypted erased values.
+OTHER_KEYS = gettext_noop("other keys")
 
 
 class _Owner(Enum):
-    #: The value belongs to the person.
+    #: The row has the person's id.
     PERSON = auto()
-    #: The value is encrypted with the person's key, but its row now has another person's id.
+    #: The value is encrypted with the person's key, and its row has lost its id.
+    ORPHAN = auto()
+    #: The value is encrypted with the person's key, but its row now has another person's id, or its
+    #: field no longer names this kind of subject.
     OTHER = auto()
+    #: The row's id is spelt differently, but the database treats it as equal to the person's id.
+    SIMILAR = auto()
     #: The row has the person's id, but tenants share the table and nothing shows to which tenant
     #: the value belongs.
     UNKNOWN = auto()
@@ -41,8 +57,23 @@ class _Owner(Enum):
 
 class _Value(NamedTuple):
     pk: Any
-    stored: str | None
     owner: _Owner
+    #: Whether the column holds something else than NULL or the marker for erased values.
+    is_set: bool
+    #: The per-person key that encrypts the value, if one does.
+    key: SubjectKey | None
+
+    def is_readable(self) -> bool:
+        """Return whether erasing the value would destroy anything."""
+        __traceback_hide__ = True
+        try:
+            return self.is_set and (self.key is None or bool(secret_of(self.key)))
+        except (SubjectErased, KeyDestroyed, UnknownKey):
+            return False
+
+
+#: The values that concern a person, by encrypted field.
+_Found = dict[Any, list[_Value]]
 
 
 def subject_fields() -> list[Any]:
@@ -77,102 +108,256 @@ class Columns:
         """Overwrite the person's values with the marker for erased values, and update the report.
 
         This also removes their blind index tags. A dry run only counts the values. Raise
-        ``ErasureRefused`` if another person's row is encrypted with this person's key, unless that
-        key is already erased.
+        ``ErasureRefused``, before anything is changed, if it is not certain whose the values are.
         """
-        for field in _fields_for(person):
-            label, by_owner = label_of(field), defaultdict[_Owner, list[Any]](list)
-            for value in _values(field, person):
-                if value.stored not in (None, crypto.ERASED):
-                    by_owner[value.owner].append(value.pk)
-            if by_owner[_Owner.OTHER] and not person.is_erased:
-                raise ErasureRefused(
-                    f"is encrypted with the key of {person.subject}, but its row belongs to another"
-                    f" person ({len(by_owner[_Owner.OTHER]):,} such rows). Run outbox_reencrypt"
-                    " first, which encrypts each value with the key of the person in its row.",
-                    place=label,
-                    pk=by_owner[_Owner.OTHER][0],
-                )
-            pks = [*by_owner[_Owner.PERSON], *by_owner[_Owner.OTHER]]
+        fields = [*_fields_for(person), *_other_fields(person)]
+        found = {each: _values(each, person, lock=not report.dry_run) for each in fields}
+        # Repeating an erasure needs no decision if nothing readable is left.
+        if not person.is_erased or any(v.is_readable() for each in found.values() for v in each):
+            _refuse_ambiguous_id(person, found, ErasureRefused)
+        if not person.is_erased:
+            _refuse_values_of_others(person, found)
+        _refuse_other_spellings(person, found, had_key=report.had_key)
+        for field, values in found.items():
+            pks = [each.pk for each in _of(values, _Owner.PERSON, _Owner.ORPHAN) if each.is_set]
+            pks += [
+                each.pk
+                for each in _of(values, _Owner.OTHER)
+                if not (each.is_readable() and (report.dry_run or _move(field, each.pk, person)))
+            ]
             for part in in_chunks(() if report.dry_run else pks):
                 rows = all_rows(field.model, person.using).filter(pk__in=part)
                 rows.update(**{field.name: Erased()})
             if pks:
-                report.erased[label] = len(pks)
-            if unknown := by_owner[_Owner.UNKNOWN]:
-                report.not_reached[label] = gettext(
-                    "%(count)s values in rows with this id are not encrypted with a key of"
-                    " any tenant's person, so they may belong to another tenant. Save those rows"
-                    " again while their tenant is active."
-                ) % {"count": f"{len(unknown):,}"}
-            if has_hidden_rows(field.model, person.using):
-                report.not_reached[field.model._meta.label] = gettext(
-                    "Row-level security may hide rows. Their blind index tags stay until"
-                    " outbox_reencrypt runs as a user who sees them."
-                )
+                report.erased[label_of(field)] = len(pks)
+            if _is_of_kind(field, person):
+                report.not_reached |= _not_reached(field, values, person)
+        report.not_reached |= _other_keys(person, found)
 
     def export(self, person: Person) -> dict[str, list[Any]]:
         """Return the person's rows by model, without the fields that belong to other persons."""
         __traceback_hide__ = True
-        found: dict[type[Model], dict[Any, set[Any]]] = defaultdict(lambda: defaultdict(set))
-        for field in _fields_for(person):
-            for value in _values(field, person):
-                if value.owner is _Owner.PERSON:
-                    found[field.model][value.pk].add(field)
-        return {model._meta.label: list(_rows(model, own, person)) for model, own in found.items()}
+        found = {each: _values(each, person) for each in _fields_for(person)}
+        _refuse_ambiguous_id(person, found, InvalidSubject)
+        rows: dict[type[Model], dict[Any, set[Any]]] = defaultdict(lambda: defaultdict(set))
+        for field, values in found.items():
+            for value in _of(values, _Owner.PERSON, _Owner.ORPHAN):
+                rows[field.model][value.pk].add(field)
+        return {model._meta.label: list(_rows(model, own, person)) for model, own in rows.items()}
+
+
+def refuse_impossible_id(subject: Subject) -> None:
+    """Raise ``InvalidSubject`` if fields name this kind of person, but none can have this id."""
+    columns = [subject_column(f) for f in subject_fields() if f.subject[0] == subject.kind]
+    if columns and not any(ids.can_hold(each, subject) for each in columns):
+        origin = ids.origin_of(columns[0])
+        raise InvalidSubject(
+            f"No {subject.kind} can have this id, so nothing was erased. Pass the value of"
+            f" {label_of(origin)}, which is a {type(origin).__name__}."
+        )
+
+
+# Finding the values.
+
+
+def _is_of_kind(field: Any, person: Person) -> bool:
+    return field.subject is not None and field.subject[0] == person.subject.kind
 
 
 def _fields_for(person: Person) -> Iterator[Any]:
     for field in subject_fields():
         # With a schema for each tenant, a table may exist only in other schemas.
-        if field.subject[0] == person.subject.kind and (
+        if _is_of_kind(field, person) and (
             detected() is None or has_table(field.model, person.using)
         ):
             yield field
 
 
-def _values(field: Any, person: Person) -> Iterator[_Value]:
-    """Yield the field's values that use the person's key, or whose row has the person's id."""
-    __traceback_hide__ = True  # A stored value may be in plaintext.
-    column, stored = subject_column(field), stored_text(field)
+def _other_fields(person: Person) -> Iterator[Any]:
+    """Yield the other encrypted fields, which may have named this kind of subject in the past."""
+    by_model = defaultdict(list)
+    for field in encrypted_fields() if person.key_ids else ():
+        if not _is_of_kind(field, person):
+            by_model[field.model].append(field)
+    for model, fields in by_model.items():
+        if not database_problem(router.db_for_write(model)) and has_table(model, person.using):
+            # One scan of the table is enough to rule out all of its fields.
+            uses_key = Q(*(_uses_key(each, person) for each in fields), _connector=Q.OR)
+            if all_rows(model, person.using).filter(uses_key).exists():
+                yield from fields
+
+
+def _uses_key(field: Any, person: Person) -> Q:
     condition = Q(pk__in=[])
     for key_id in person.key_ids:
-        condition |= Q(Contains(stored, f"{crypto.SUBJECT_PREFIX}{key_id}."))
-    if person.is_current:
-        condition |= Q(**{f"{column.attname}__in": _spellings(column, person.subject)})
+        condition |= Q(Contains(stored_text(field), f"{crypto.SUBJECT_PREFIX}{key_id}."))
+    return condition
+
+
+def _values(field: Any, person: Person, *, lock: bool = False) -> list[_Value]:
+    """Return the field's values that use the person's key, or whose row has the person's id."""
+    __traceback_hide__ = True  # A stored value may be in plaintext.
+    condition, name = _uses_key(field, person), "pk"
+    if _is_of_kind(field, person):
+        name = (column := subject_column(field)).attname
+        if person.is_current:
+            condition |= Q(**{f"{name}__in": ids.spellings(column, person.subject)})
     rows = all_rows(field.model, person.using).filter(condition).order_by("pk")
-    found = list(rows.values_list("pk", stored, column.attname))
-    is_shared, tenants = may_be_of_other_tenant(field.model), dict[str, str]()
-    if is_shared:
-        for part in in_chunks({crypto.subject_key_id(text or "") for _, text, _ in found}):
-            tenants.update(key_rows(person.using).filter(pk__in=part).values_list("pk", "tenant"))
-    for pk, text, identifier in found:
-        named, key = named_subject(field, identifier), crypto.subject_key_id(text or "")
-        tenant = tenants.get(key or "")
-        if key in person.key_ids:
-            yield _Value(
-                pk, text, _Owner.PERSON if named in (None, person.subject) else _Owner.OTHER
+    selected = ("pk", stored_text(field), name)
+    if lock:
+        # Wait for transactions that are moving a row to somebody else, and read what they wrote.
+        # The scan itself takes no locks, because MySQL would lock every row that it reads.
+        no_key = connections[person.using].features.has_select_for_no_key_update
+        locked = rows.select_for_update(no_key=no_key).values_list(*selected)
+        parts = in_chunks(rows.values_list("pk", flat=True))
+        read = [row for part in parts for row in locked.filter(pk__in=part)]
+    else:
+        read = list(rows.values_list(*selected))
+    key_ids = [crypto.subject_key_id(column_text(text or "")) for _, text, _ in read]
+    keys: dict[str | None, SubjectKey] = {}
+    for part in in_chunks(set(key_ids) - {None}):
+        keys.update(key_rows(person.using).in_bulk(part))
+    return [
+        _Value(pk, owner, text not in (None, crypto.ERASED), keys.get(key_id))
+        for (pk, text, identifier), key_id in zip(read, key_ids, strict=True)
+        if (owner := _owner(field, person, identifier, key_id, keys.get(key_id)))
+    ]
+
+
+def _owner(
+    field: Any, person: Person, identifier: Any, key_id: str | None, key: SubjectKey | None
+) -> _Owner | None:
+    if not _is_of_kind(field, person):
+        return _Owner.OTHER
+    named = named_subject(field, identifier)
+    if key_id in person.key_ids:
+        return {person.subject: _Owner.PERSON, None: _Owner.ORPHAN}.get(named, _Owner.OTHER)
+    tenant = None if key is None else key.tenant
+    is_ours = tenant == person.tenant or not may_be_of_other_tenant(field.model)
+    if not is_ours and tenant:
+        return None
+    if named != person.subject:
+        return _Owner.SIMILAR
+    return _Owner.PERSON if is_ours else _Owner.UNKNOWN
+
+
+def _of(values: list[_Value], *owners: _Owner) -> list[_Value]:
+    return [each for each in values if each.owner in owners]
+
+
+# Doubts about whose the values are.
+
+
+def _refuse_ambiguous_id(
+    person: Person, found: _Found, error: type[ErasureRefused | InvalidSubject]
+) -> None:
+    fields = [each for each in found if _is_of_kind(each, person)]
+    for field, text in ids.conflicts(fields):
+        raise error(f"{text} {ids.USE_ONE_ID}", place=label_of(field))
+    holders = defaultdict[Any, set[Any]](set)
+    for field in filter(ids.generates_ids, fields):
+        holders[subject_column(field)] |= {each.pk for each in _of(found[field], _Owner.PERSON)}
+    if any(pks and column.unique for column, pks in holders.items()):
+        return  # This row is the person, so other tables only refer to them.
+    for column, pks in holders.items():
+        if len(pks) > 1:
+            raise error(
+                f"{len(pks):,} rows have the id of {person.subject}, so it may stand for several"
+                " persons. A migration or a copied row can cause this. Give each row its own id,"
+                " run outbox_reencrypt, and add unique=True. If the rows only refer to a person,"
+                " remove the column's default instead.",
+                place=label_of(column),
             )
-        elif named != person.subject:
-            continue  # The database compares ids more loosely, for example without case.
-        elif not is_shared or tenant == person.tenant:
-            yield _Value(pk, text, _Owner.PERSON)
-        elif not tenant:
-            yield _Value(pk, text, _Owner.UNKNOWN)
 
 
-def _spellings(column: Any, subject: Subject) -> list[Any]:
-    """Return the forms in which the column may store this person's id, to search for them.
+def _refuse_values_of_others(person: Person, found: _Found) -> None:
+    for field, values in found.items():
+        if others := _of(values, _Owner.OTHER):
+            if _is_of_kind(field, person):
+                why = "its row belongs to another person"
+                how = "encrypts each value with the key of the person in its row"
+            else:
+                why = "the field no longer names this kind of subject"
+                how = "moves each value to the key that the field now uses"
+                how += ", if its row has the id of a person" if field.subject else ""
+            raise ErasureRefused(
+                f"is encrypted with the key of {person.subject}, but {why} ({len(others):,} such"
+                f" rows). Run outbox_reencrypt first, which {how}.",
+                place=label_of(field),
+                pk=others[0].pk,
+            )
 
-    For example, a UUID may be in upper or lower case, with or without hyphens.
+
+def _refuse_other_spellings(person: Person, found: _Found, *, had_key: bool) -> None:
+    """Refuse if rows spell the id differently, and are likely to mean the same person.
+
+    In a column that is neither unique nor a foreign key, ``a`` and ``A`` can be two persons.
     """
-    bare = subject.id.replace("-", "")
-    values = []
-    for text in {subject.id, subject.id.upper(), bare, bare.upper()}:
-        with suppress(ValidationError, InvalidSubject):
-            if Subject(subject.kind, value := column.to_python(text)) == subject:
-                values.append(value)
-    return values
+    for field, values in found.items():
+        if similar := [each for each in _of(values, _Owner.SIMILAR) if each.is_readable()]:
+            column = subject_column(field)
+            if column.is_relation or column.unique or not (had_key or person.is_erased):
+                raise ErasureRefused(
+                    f"the database treats this id as equal to that of {person.subject}, but it is"
+                    f" spelt differently ({len(similar):,} such rows). Pass the id exactly as the"
+                    " person's own row has it. If you did, give these rows that spelling and run"
+                    " outbox_reencrypt.",
+                    place=label_of(column),
+                    pk=similar[0].pk,
+                )
+
+
+def _move(field: Any, pk: Any, person: Person) -> bool:
+    """Encrypt somebody else's value with the key that it should have, and return whether it could.
+
+    A restore can bring back such a value although it was re-encrypted before the erasure.
+    """
+    __traceback_hide__ = True
+    rows = all_rows(field.model, person.using)
+    try:
+        with transaction.atomic(using=person.using), opened_values():
+            rows.bulk_update([rows.only(field.name).get(pk=pk)], [field.name])
+    except SubjectErased:
+        return False
+    return True
+
+
+# The report.
+
+
+def _not_reached(field: Any, values: list[_Value], person: Person) -> dict[str, str]:
+    notes, column = {}, subject_column(field)
+    if unknown := [each for each in _of(values, _Owner.UNKNOWN) if each.is_set]:
+        notes[label_of(field)] = gettext(
+            "%(count)s values in rows with this id are not encrypted with a key of"
+            " any tenant's person, so they may belong to another tenant. Save those rows"
+            " again while their tenant is active."
+        ) % {"count": f"{len(unknown):,}"}
+    if any(each.is_set for each in _of(values, _Owner.SIMILAR)):
+        notes[label_of(column)] = gettext(
+            "Some rows spell this id differently, for example in another letter case. They count as"
+            " another person, and keep their values."
+        )
+    if not ids.spellings(column, person.subject):
+        notes[label_of(column)] = gettext(
+            "This column cannot hold the id. If it has another id of the person, erase that too."
+        )
+    if has_hidden_rows(field.model, person.using):
+        notes[field.model._meta.label] = gettext(
+            "Row-level security may hide rows. Their blind index tags stay until"
+            " outbox_reencrypt runs as a user who sees them."
+        )
+    return notes
+
+
+def _other_keys(person: Person, found: _Found) -> dict[str, str]:
+    keys = (each.key for values in found.values() for each in _of(values, _Owner.PERSON))
+    others = {key.subject for key in keys if key and key.wrapped} - {str(person.subject)}
+    text = gettext(
+        "Values in the person's rows were encrypted with the keys of %(subjects)s, for example"
+        " before a merge. Their copies stay readable. If that is the same person, erase them too."
+    )
+    return {OTHER_KEYS: text % {"subjects": ", ".join(sorted(others))}} if others else {}
 
 
 def _rows(model: type[Model], own: dict[Any, set[Any]], person: Person) -> Iterator[dict[str, Any]]:

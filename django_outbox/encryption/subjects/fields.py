@@ -14,7 +14,7 @@ from copy import copy
 from typing import Any
 
 from django.core.exceptions import ValidationError
-from django.db import connections
+from django.db import connections, router, transaction
 from django.db.models import Model, QuerySet, Value
 from django.utils.translation import gettext as _
 
@@ -24,14 +24,10 @@ from django_outbox.encryption.exceptions import EncryptionSettingsError, Invalid
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subjects import Erased, Subject
+from django_outbox.encryption.subjects import Erased, Subject, owners
 from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.tenancy import detected
-
-
-def subject_column(field: Any) -> Any:
-    """Return the model field with the id of the person to whom this encrypted field belongs."""
-    return field.model._meta.get_field(field.subject[1])
 
 
 def subject_named(field: Any, identifier: Any) -> Subject | None:
@@ -222,10 +218,11 @@ def verify_later(field: Any, raw: str) -> bool:
 def install() -> None:
     """Patch ``save()`` and the bulk methods so that fields can find each row's per-person key.
 
-    This runs when a field with the ``subject`` option is created. It also makes the admin show
-    erased values.
+    This runs when a field with the ``subject`` option is created. It also makes forms refuse to
+    move a row to an erased person, and makes the admin show erased values.
     """
     compat.wrap(Model, "save_base", _save_base)
+    compat.wrap(Model, "clean_fields", _clean_fields)
     compat.wrap(QuerySet, "bulk_create", _bulk_create)
     compat.wrap(QuerySet, "bulk_update", _bulk_update)
     for module in ("django.contrib.admin.helpers", "django.contrib.admin.templatetags.admin_list"):
@@ -237,8 +234,50 @@ def _save_base(original: Any, instance: Model, raw: bool = False, *args: Any, **
     fields = subject_fields_of(type(instance))
     if not fields:
         return original(instance, raw, *args, **kwargs)
-    with _writing(fields, [instance], raw=raw):
+    using = kwargs.get("using") or router.db_for_write(type(instance), instance=instance)
+    if not raw:
+        owners.adopt_spellings(fields, [instance], using)
+    written = kwargs.get("update_fields")
+    columns = owners.unwritten_columns(fields, [*written, "pk"]) if written else []
+    with owners.stored_ids([instance], columns, using), _writing(fields, [instance], raw=raw):
         return original(instance, raw, *args, **kwargs)
+
+
+def _clean_fields(original: Any, instance: Model, exclude: Any = None) -> None:
+    """Also validate the person's id against the encrypted values that a form does not show."""
+    __traceback_hide__ = True
+    errors: dict[str, Any] = {}
+    try:
+        original(instance, exclude)
+    except ValidationError as error:
+        errors = error.update_error_dict(errors)
+    for field in subject_fields_of(type(instance)) if exclude else ():
+        column = subject_column(field)
+        if (
+            field.name in exclude
+            and column.name not in {*exclude, *errors}
+            and is_for_erased(
+                field, vars(instance).get(field.attname), getattr(instance, column.attname)
+            )
+        ):
+            errors[column.name] = [ValidationError(ERASED_REFUSED, code="erased")]
+    if errors:
+        raise ValidationError(errors)
+
+
+def _database_of(queryset: Any) -> str:
+    using: str = queryset.select_for_update().db  # Otherwise, db is the database for reading.
+    return using
+
+
+#: The parameters of ``bulk_create()`` after ``objs``.
+BULK_CREATE_OPTIONS = (
+    "batch_size",
+    "ignore_conflicts",
+    "update_conflicts",
+    "update_fields",
+    "unique_fields",
+)
 
 
 def _bulk_create(
@@ -246,11 +285,32 @@ def _bulk_create(
 ) -> Any:
     __traceback_hide__ = True
     fields = subject_fields_of(queryset.model)
-    if not fields:
+    if not (fields and (objs := list(objs))):
         return original(queryset, objs, *args, **kwargs)
-    objs = list(objs)
-    with _writing(fields, objs):
-        return original(queryset, objs, *args, **kwargs)
+    using, options = (
+        _database_of(queryset),
+        dict(zip(BULK_CREATE_OPTIONS, args, strict=False)) | kwargs,
+    )
+    owners.adopt_spellings(fields, objs, using)
+
+    def write(instances: list[Model]) -> Any:
+        __traceback_hide__ = True
+        with _writing(fields, instances):
+            return original(queryset, instances, **options)
+
+    if not (options.get("update_conflicts") and options.get("update_fields")):
+        return write(objs)
+    unique = options["unique_fields"] = list(options.get("unique_fields") or ())
+    written = options["update_fields"] = list(options["update_fields"])
+    if not (columns := owners.unwritten_columns(fields, [*written, *unique])):
+        return write(objs)
+    with transaction.atomic(using=using, savepoint=False):
+        new, _changed = owners.adopt_conflicting_ids(objs, columns, unique, using)
+        result = write(objs)
+        # Another transaction, or an earlier instance, may have inserted one of the rows meanwhile.
+        for late in owners.adopt_conflicting_ids(new, columns, unique, using)[1] if new else ():
+            write([late])
+    return result
 
 
 def _bulk_update(
@@ -263,15 +323,17 @@ def _bulk_update(
         owned = [each for each in owned if each.name in fields]
     if not (owned and fields):
         return original(queryset, objs, fields, *args, **kwargs)
-    # bulk_update() does not call pre_save(), so it gets copies whose values name their instance.
-    objs, copies = list(objs), []
-    for instance in objs:
-        copies.append(copy(instance))
-        for field in owned:
-            if needs_key(value := getattr(instance, field.attname)):
-                vars(copies[-1])[field.attname] = Value(Owned(value, copies[-1]), field)
-    with _writing(owned, objs):
-        return original(queryset, copies, fields, *args, **kwargs)
+    objs, using, copies = list(objs), _database_of(queryset), []
+    owners.adopt_spellings(owned, objs, using)
+    with owners.stored_ids(objs, owners.unwritten_columns(owned, [*fields, "pk"]), using):
+        # bulk_update() does not call pre_save(), so it gets copies whose values name their instance.
+        for instance in objs:
+            copies.append(copy(instance))
+            for field in owned:
+                if needs_key(value := getattr(instance, field.attname)):
+                    vars(copies[-1])[field.attname] = Value(Owned(value, copies[-1]), field)
+        with _writing(owned, objs):
+            return original(queryset, copies, fields, *args, **kwargs)
 
 
 # Reading.

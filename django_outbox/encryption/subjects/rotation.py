@@ -45,7 +45,7 @@ from django_outbox.encryption.subjects.columns import (
     named_subject,
     subject_fields,
 )
-from django_outbox.encryption.subjects.fields import subject_column
+from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.keys import in_chunks, key_rows
 
 

@@ -10,6 +10,7 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
+from django.db.models import Model
 
 from django_outbox import Message, enqueue
 from django_outbox.consumers.registry import isolated_registry
@@ -79,6 +80,27 @@ def clinic(database, rings, clinic_app):
     with connection.cursor() as cursor:
         for model in reversed(models):
             cursor.execute(f"DELETE FROM {model._meta.db_table}")
+
+
+@pytest.fixture
+def define(clinic, clinic_app):
+    """Return a function that adds a model and its table to the app, for one test."""
+    defined = []
+
+    def add(name, /, **fields):
+        meta = type("Meta", (), {"app_label": "clinic"})
+        model = type(name, (Model,), {"__module__": __name__, "Meta": meta, **fields})
+        with connection.schema_editor() as editor:
+            editor.create_model(model)
+        defined.append(model)
+        return model
+
+    yield add
+    for model in reversed(defined):
+        with connection.schema_editor() as editor:
+            editor.delete_model(model)
+        del clinic_app.models[model._meta.model_name]
+    clinic_app.apps.clear_cache()
 
 
 def patient(name="Ada", **values):

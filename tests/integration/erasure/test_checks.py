@@ -12,6 +12,7 @@ from django_outbox.checks import event_types
 from django_outbox.encryption import EncryptedCharField, EncryptedTextField, compat
 from django_outbox.encryption.exceptions import InvalidSubject
 from django_outbox.encryption.subjects import checks as subject_checks
+from django_outbox.encryption.subjects.fields import BULK_CREATE_OPTIONS
 from tests.integration.encryption.conftest import entry
 
 
@@ -80,7 +81,8 @@ def test_mongodb_is_refused(database, clinic_app, topics):
     ("path", "name", "parameters"),
     [
         ("django.db.models.Model", "save_base", ["self", "raw"]),
-        ("django.db.models.QuerySet", "bulk_create", ["self", "objs"]),
+        ("django.db.models.Model", "clean_fields", ["self", "exclude"]),
+        ("django.db.models.QuerySet", "bulk_create", ["self", "objs", *BULK_CREATE_OPTIONS]),
         ("django.contrib.admin.helpers", "lookup_field", ["name", "obj"]),
         ("django.contrib.admin.templatetags.admin_list", "lookup_field", ["name", "obj"]),
     ],

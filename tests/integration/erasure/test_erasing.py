@@ -178,7 +178,6 @@ def test_ids_that_a_database_would_confuse_are_different_persons():
         nurse(number)
     erase("nurse:a")
     erase(("nurse", 7))
-    erase("patient:07")
     assert sorted(each.number for each in Nurse.objects.all() if each.text) == ["07", "A"]
 
 

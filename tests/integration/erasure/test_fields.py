@@ -101,7 +101,8 @@ def test_a_write_fetches_each_key_once():
     many = list(Patient.objects.order_by("pk"))
     for each in many:
         each.name = f"new {each.pk}"
-    assert queries(lambda: Patient.objects.bulk_update(many, ["name", "ward"]))[1] == 2
+    assert queries(lambda: Patient.objects.bulk_update(many, ["name", "uid"]))[1] == 2
+    assert queries(lambda: Patient.objects.bulk_update(many, ["name", "ward"]))[1] == 3
     assert [each.name for each in Patient.objects.order_by("pk")] == [each.name for each in many]
     assert len({stored(each, "name").split(".")[2] for each in many}) == 32
 

@@ -104,6 +104,28 @@ def test_a_serializer_shows_null_and_accepts_it_back(erased):
         assert serializer.errors[name][0].code == "erased"
 
 
+def test_a_row_cannot_be_moved_to_an_erased_person():
+    ada, bob, cem = patient("Ada"), patient("Bob"), patient("Cem")
+    Visit.objects.create(patient=ada, notes="a broken arm")
+    erase(subject(bob))
+    form_class = modelform_factory(Visit, fields=["patient"])
+    data = {"patient": str(bob.uid)}
+    serializer = VisitSerializer(Visit.objects.get(), data=data, partial=True)
+    assert not serializer.is_valid()
+    assert serializer.errors["patient"][0].code == "erased"
+    assert form_class(data, instance=Visit.objects.get()).has_error("patient", "erased")
+    form_class({"patient": str(cem.uid)}, instance=Visit.objects.get()).save()
+    serializer = VisitSerializer(Visit.objects.get(), data={"patient": None}, partial=True)
+    serializer.is_valid(raise_exception=True)
+    assert serializer.save().notes == "a broken arm"
+
+
+def test_a_serializer_refuses_a_default_value_for_an_erased_person(erased):
+    serializer = NurseSerializer(data={"number": "7"})
+    assert not serializer.is_valid()
+    assert serializer.errors["number"][0].code == "erased"
+
+
 def test_the_admin_lists_shows_and_saves_an_erased_row(erased, browse):
     change = f"{LIST}{erased.pk}/change/"
     for page in (LIST, change):

@@ -1,0 +1,203 @@
+"""Ask the database whose row a write goes to, if the instance that is saved cannot say so.
+
+A value must be encrypted for the id that its row has after the write. The instance may hold another
+one: a default that an upsert never stores, an id that is not among ``update_fields``, a spelling
+that the database treats as equal, or none at all because the person's row was deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from django.db import connections
+from django.db.models import Case, CharField, Model, Q, QuerySet, TextField, When
+
+from django_outbox.encryption import crypto
+from django_outbox.encryption.guards.queries import stored_text
+from django_outbox.encryption.masking import StoredValue
+from django_outbox.encryption.scanning.locations import all_rows
+from django_outbox.encryption.subjects import Erased, Subject
+from django_outbox.encryption.subjects.ids import origin_of, subject_column
+from django_outbox.encryption.subjects.keys import active_tenant, key_rows
+
+#: The number of instances whose rows one query looks up.
+_CHUNK = 150
+
+
+def unwritten_columns(fields: Iterable[Any], written: Collection[str]) -> list[Any]:
+    """Return the columns with persons' ids that a write leaves out, although it writes their values.
+
+    ``fields`` are a model's fields with a subject, and ``written`` names the fields of the write.
+    """
+    columns = dict.fromkeys(subject_column(each) for each in fields if each.name in written)
+    return [
+        each
+        for each in columns
+        if each.name not in written
+        and each.attname not in written
+        and not (each.primary_key and "pk" in written)
+    ]
+
+
+@contextmanager
+def stored_ids(instances: Sequence[Model], columns: Sequence[Any], using: str) -> Iterator[None]:
+    """Give the instances the ids that their rows have in ``columns``, for a partial update.
+
+    An instance that was loaded gets its own ids back afterwards, because it may be about to save
+    them. Any other instance keeps the stored ids in place of its defaults.
+    """
+    changed = []
+    wanted = [(each, Q(pk=each.pk)) for each in instances if columns and each.pk is not None]
+    for instance, ids in _matches(wanted, columns, using):
+        for name, stored in ids.items():
+            if instance._state.adding or name not in vars(instance):
+                setattr(instance, name, stored)
+            elif vars(instance)[name] != stored:
+                changed.append((instance, name, vars(instance)[name]))
+                vars(instance)[name] = stored
+    try:
+        yield
+    finally:
+        for instance, name, own in changed:
+            vars(instance)[name] = own
+
+
+def adopt_conflicting_ids(
+    instances: Sequence[Model], columns: Sequence[Any], unique: Sequence[str], using: str
+) -> tuple[list[Model], list[Model]]:
+    """Give the instances of an upsert the ids in ``columns`` of the rows that they would update.
+
+    ``unique`` is the upsert's ``unique_fields``. Return the instances that have no row, and the
+    instances that have changed.
+    """
+    __traceback_hide__ = True
+    meta = instances[0]._meta
+    # MySQL takes no unique_fields, and updates the row that conflicts in any unique index.
+    groups = [unique] if unique else _unique_groups(meta)
+    groups = [[each.name for each in meta.pk_fields], *groups]
+    wanted = [(each, condition) for each in instances if (condition := _conflict(each, groups))]
+    found, changed = set(), []
+    for instance, ids in _matches(wanted, columns, using):
+        found.add(id(instance))
+        if any(getattr(instance, name) != stored for name, stored in ids.items()):
+            changed.append(instance)
+            for name, stored in ids.items():
+                setattr(instance, name, stored)
+    return [each for each in instances if id(each) not in found], changed
+
+
+def _unique_groups(meta: Any) -> list[Sequence[str]]:
+    return [
+        *([each.name] for each in meta.concrete_fields if each.unique),
+        *meta.unique_together,
+        *(each.fields for each in meta.total_unique_constraints),
+    ]
+
+
+def _conflict(instance: Model, groups: Iterable[Sequence[str]]) -> Q:
+    __traceback_hide__ = True
+    meta, condition = instance._meta, Q()
+    for names in groups:
+        fields: list[Any] = [meta.pk if name == "pk" else meta.get_field(name) for name in names]
+        # A blind index is searched through its encrypted field.
+        attnames = [getattr(each, "source_name", each.attname) for each in fields]
+        values = {name: vars(instance).get(name) for name in attnames}
+        if all(map(_is_comparable, values.values())):
+            condition |= Q(**values)
+    return condition
+
+
+def _is_comparable(value: Any) -> bool:
+    return not (
+        value is None
+        or isinstance(value, Erased | StoredValue)
+        or hasattr(value, "resolve_expression")
+    )
+
+
+def adopt_spellings(fields: Iterable[Any], instances: Sequence[Model], using: str) -> None:
+    """Spell the ids in the instances as the person's own row does.
+
+    If the database ignores letter case, a foreign key accepts ``m-7a`` for the person ``M-7A``, who
+    would get a second key.
+    """
+    for column in dict.fromkeys(map(subject_column, fields)):
+        origin, name = origin_of(column), column.attname
+        if (
+            (column.is_relation or column.primary_key)
+            and isinstance(origin, CharField | TextField)
+            and (connections[using].vendor == "mysql" or origin.db_collation)
+        ):
+            given = {vars(each).get(name) for each in instances}
+            wanted = [(each, Q(**{origin.name: each})) for each in given if isinstance(each, str)]
+            spelt = {each: ids[origin.attname] for each, ids in _matches(wanted, [origin], using)}
+            for instance in instances:
+                if vars(instance).get(name) in spelt:
+                    vars(instance)[name] = spelt[vars(instance)[name]]
+
+
+def _matches(
+    wanted: Sequence[tuple[Any, Q]], columns: Sequence[Any], using: str
+) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Yield each item whose condition matches a row, with that row's values of ``columns``.
+
+    The database decides which row belongs to which item, because only it knows the collations.
+    """
+    __traceback_hide__ = True
+    names = [each.attname for each in columns]
+    for start in range(0, len(wanted), _CHUNK):
+        left = dict(enumerate(wanted[start : start + _CHUNK]))
+        first = left[0][0]
+        rows = all_rows(type(first) if isinstance(first, Model) else columns[0].model, using)
+        # A row names only the first item that it matches, so ask again for the others.
+        while left:
+            number = Case(*(When(condition, then=n) for n, (_, condition) in left.items()))
+            matching = rows.filter(Q(*(each for _, each in left.values()), _connector=Q.OR))
+            found = {n: ids for n, *ids in matching.order_by().values_list(number, *names)}
+            if not found:
+                break
+            for n, ids in found.items():
+                yield left.pop(n)[0], dict(zip(names, ids, strict=True))
+
+
+def former_subject(field: Any, instance: Model, using: str) -> Subject | None:
+    """Return the person whose key encrypts the stored row of an instance that has no person's id.
+
+    ``on_delete=SET_NULL`` leaves such rows. Their values stay with that person, so that an erasure
+    still reaches them.
+    """
+    __traceback_hide__ = True
+    for rows in _stored_rows(field, instance, using):
+        fields = [
+            f for f in rows.model._meta.fields if getattr(f, "subject", None) == field.subject
+        ]
+        fields.sort(key=lambda each: each.name != field.name)
+        texts = rows.values_list(*map(stored_text, fields)).first() or ()
+        for key_id in filter(None, (crypto.subject_key_id(each or "") for each in texts)):
+            key = key_rows(using).filter(pk=key_id, tenant=active_tenant()).first()
+            if key is not None and (subject := Subject.of(key.subject)).kind == field.subject[0]:
+                return subject
+    return None
+
+
+def is_stored(field: Any, instance: Model, value: Any, using: str) -> bool:
+    """Return whether the instance's row already has this value in the field."""
+    __traceback_hide__ = True
+    return any(
+        rows.values_list(field.name, flat=True).first() == value
+        for rows in _stored_rows(field, instance, using)
+    )
+
+
+def _stored_rows(field: Any, instance: Model, using: str) -> Iterator[QuerySet[Any]]:
+    """Yield querysets whose first row is the stored state of the instance, best source first."""
+    if instance.pk is not None:
+        yield all_rows(type(instance), using).filter(pk=instance.pk)
+    if field.original_model is not None:
+        # A history row copies the original row or, if that was deleted, the previous history row.
+        name = field.original_model._meta.pk.attname
+        if (pk := vars(instance).get(name)) is not None:
+            yield all_rows(field.original_model, using).filter(pk=pk)
+            yield all_rows(type(instance), using).filter(**{name: pk}).order_by("-pk")
