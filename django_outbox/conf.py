@@ -75,6 +75,7 @@ class OutboxSettings:
     mail: MailSettings = field(default_factory=MailSettings)
     topology: Any = field(default_factory=dict)
     """The unparsed value of ``OUTBOX["TOPOLOGY"]``. rabbitmq/topology.py parses it."""
+    begin_anew_topic: str = ""
 
     @property
     def outage(self) -> RetryPolicy:
@@ -426,6 +427,7 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "SEAL_RESPONSES": flag,
     "SEAL_OUTCOMES": flag,
     "ERASURE_TOPIC": _topic,
+    "BEGIN_ANEW_TOPIC": _topic,
     "MAX_MESSAGE_BYTES": _count,
     "BATCH_SIZE": _count,
     "BATCH_BYTES": _count,
@@ -678,6 +680,11 @@ def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None
             f"OUTBOX['ROUTES'] uses Debezium with several publishers: {names}.",
             "A Debezium connector has only one destination. Set 'published_by': 'relay' on"
             " the routes of the other publishers.",
+        )
+    if parsed.begin_anew_topic and parsed.begin_anew_topic == parsed.erasure_topic:
+        reader.add(
+            "OUTBOX['BEGIN_ANEW_TOPIC'] is the same as OUTBOX['ERASURE_TOPIC'].",
+            "Use another topic. Otherwise other services erase a person who has come back.",
         )
     if parsed.lease / 2 < parsed.confirm_timeout:
         reader.add(

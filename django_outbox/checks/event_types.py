@@ -90,9 +90,14 @@ def check_subjects(**kwargs: Any) -> Iterator[CheckMessage]:
             hint="A person's key must be written in the same SQL transaction as their events.",
             id="django_outbox.E150",
         )
-    if settings.erasure_topic and settings.routes.route_for(settings.erasure_topic) is None:
+    for name, topic, call in (
+        ("ERASURE_TOPIC", settings.erasure_topic, "erasure"),
+        ("BEGIN_ANEW_TOPIC", settings.begin_anew_topic, "begin_anew()"),
+    ):
+        if not topic or settings.routes.route_for(topic) is not None:
+            continue
         yield CheckError(
-            "No route matches OUTBOX['ERASURE_TOPIC'], so every erasure would fail.",
-            hint=f"Add a pattern for {settings.erasure_topic!r} to OUTBOX['ROUTES'].",
+            f"No route matches OUTBOX[{name!r}], so every {call} would fail.",
+            hint=f"Add a pattern for {topic!r} to OUTBOX['ROUTES'].",
             id="django_outbox.E151",
         )

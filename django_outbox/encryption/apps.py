@@ -22,11 +22,11 @@ class EncryptionConfig(AppConfig):
             autodetector,
             checks,
             debug,
-            erasure,
             rest_framework,
             rotation,
         )
         from django_outbox.encryption.decryptors import checks as decryptor_checks
+        from django_outbox.encryption.erasure import addresses, fixtures
         from django_outbox.encryption.guards import ordering, overwrites, queries, uniqueness
         from django_outbox.encryption.keys import checks as key_checks
         from django_outbox.encryption.keys import fingerprints
@@ -45,7 +45,8 @@ class EncryptionConfig(AppConfig):
         overwrites.install()
         ordering.install()
         rest_framework.install()
-        pre_save.connect(erasure.keep_erasures, sender=self.get_model("SubjectKey"))
+        pre_save.connect(fixtures.merge_key, sender=self.get_model("SubjectKey"))
+        post_migrate.connect(addresses.remember_after_migrate, sender=self)
         post_migrate.connect(
             fingerprints.record_after_migrate,
             sender=self,

@@ -26,7 +26,7 @@ from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
 from django_outbox.encryption.keys import fingerprints
-from django_outbox.encryption.keys.keyrings import Keyring, KeyState
+from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState
 from django_outbox.encryption.keys.report import find_unreadable
 from django_outbox.encryption.providers import FileKeys, load_topic_keys
 from django_outbox.encryption.rotation import FieldSource
@@ -213,13 +213,24 @@ def _check_keys_of_values(rings: list[Keyring], alias: str) -> Iterator[CheckMes
                 )
                 yield _message("W005", str(each), hint)
             else:
-                option = " --index" if each.keyring == conf.INDEX else ""
-                hint = (
-                    "Put the original key back into the keyring as retired, run"
-                    f" outbox_reencrypt{option}, and then remove the key with outbox_keys"
-                    " destroy."
-                )
-                yield _message("E013", str(each), hint)
+                yield _message("E013", str(each), _hint_for_missing_key(each.keyring, key))
+
+
+def _hint_for_missing_key(ring: str, key: Key | None) -> str:
+    option = " --index" if ring == conf.INDEX else ""
+    reencrypt = f"run outbox_reencrypt{option}, and then remove the key with outbox_keys destroy."
+    is_destroyed = key is not None and key.state is KeyState.DESTROYED
+    if ring == conf.SUBJECTS:
+        otherwise = f"\nIf the key was never destroyed, list it as retired instead, {reencrypt}"
+        return subject_keys.LOAD_NEWEST_DUMP + ("" if is_destroyed else otherwise)
+    if not is_destroyed:
+        return f"Put the original key back into the keyring as retired, {reencrypt}"
+    if ring == conf.INDEX:
+        return "Recompute the blind indexes: manage.py outbox_reencrypt --index"
+    return (
+        "These values are older than the destruction of their key. Restore a newer backup, or"
+        " delete or overwrite them."
+    )
 
 
 # Checks of models, which report unsupported uses of an encrypted field before migrating.

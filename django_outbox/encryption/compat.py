@@ -17,6 +17,7 @@ from typing import Any
 
 from django.apps import apps
 from django.core.exceptions import FieldError
+from django.db import connections, transaction
 from django.db.models import Case, Field, Model, Q, UniqueConstraint, Value, When
 from django.db.models.constants import LOOKUP_SEP
 from django.db.models.lookups import Exact
@@ -231,3 +232,21 @@ class AutodetectorHooks:
             app_label, before, field_name
         )
         return [dependency._replace(model_name=model_name) for dependency in found]
+
+
+# Transactions.
+
+
+def is_in_test_case(using: str) -> bool:
+    """Return whether the database with this alias is in the transaction of a ``TestCase``."""
+    blocks: list[Any] = connections[using].atomic_blocks
+    return any(getattr(block, "_from_testcase", False) for block in blocks[:1])
+
+
+def on_commit_first(callback: Callable[[], object], using: str) -> None:
+    """Run the callback after the open transaction commits, before all other such callbacks."""
+    transaction.on_commit(callback, using=using)
+    # captureOnCommitCallbacks() finds the new callbacks by their position in the list.
+    if not is_in_test_case(using):
+        callbacks = connections[using].run_on_commit
+        callbacks.insert(0, callbacks.pop())

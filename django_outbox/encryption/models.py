@@ -72,6 +72,9 @@ class SubjectKey(models.Model):
 
     The keyring ``subjects`` encrypts it. Erasing the person empties ``wrapped``. The row is never
     deleted, because a missing row means that a key is lost, not that a person was erased.
+
+    A key that replaces another one after a leak has an id with the same first half. Such keys form
+    a *family*, and are always erased together.
     """
 
     id = models.CharField(_("key id"), primary_key=True, max_length=32)
@@ -79,7 +82,7 @@ class SubjectKey(models.Model):
     tenant = models.CharField(_("tenant"), max_length=255, blank=True)
     # Rows are found by a hash of subject and tenant, because MySQL's collations ignore case.
     digest = models.CharField(_("digest"), max_length=32)
-    # A person who comes back after an erasure gets another row, with the next number.
+    # Each further key of a person, after a leak or begin_anew(), has the next number.
     generation = models.PositiveIntegerField(_("generation"), default=0)
     wrapped = models.CharField(_("wrapped key"), max_length=255, blank=True)
     # The ids, separated by spaces, of the keys in the keyring "subjects" that have encrypted this
@@ -102,3 +105,23 @@ class SubjectKey(models.Model):
 
     def __str__(self) -> str:
         return self.subject
+
+
+class DatabaseAddress(models.Model):
+    """An address that this database has had, or that the database it was copied from has had.
+
+    ``outbox_erase --again`` repeats the erasures that the journal records for these addresses.
+    """
+
+    label = models.CharField(_("label"), primary_key=True, max_length=32)
+    address = models.TextField(_("address"))
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        app_label = "django_outbox_encryption"
+        verbose_name = _("database address")
+        verbose_name_plural = _("database addresses")
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.address

@@ -366,7 +366,7 @@ _TRIES = 6
 _SAMPLE = 500
 #: The placeholder key id under which all values with per-person keys are counted. No key of a
 #: keyring can have this id.
-_OF_A_PERSON = "(of a person)"
+OF_A_PERSON = "(of a person)"
 
 
 class FieldSource:
@@ -394,7 +394,7 @@ class FieldSource:
                 index_kids[index_kid] += count
             elif kid and self.field.blind_index is not None:
                 untagged += count
-        keyless, per_subject = kids.pop("", 0), kids.pop(_OF_A_PERSON, 0)
+        keyless, per_subject = kids.pop("", 0), kids.pop(OF_A_PERSON, 0)
         return Census(dict(kids), dict(index_kids), keyless, untagged, per_subject=per_subject)
 
     def _count_by_kids(self, using: str) -> Iterator[tuple[str, str, int]]:
@@ -634,7 +634,7 @@ def next_batch(rows: Any, after: Any, limit: int) -> list[Any]:
 
 def _kids_in(raw: str) -> tuple[str, str]:
     token = crypto.parse(raw)
-    kid = token.kid if crypto.subject_key_id(raw) is None else _OF_A_PERSON
+    kid = token.kid if crypto.subject_key_id(raw) is None else OF_A_PERSON
     return kid, (token.tag or "").partition(":")[0]
 
 
@@ -655,13 +655,13 @@ def kid_and_dot(stored: Any) -> Any:
     """Return a SQL expression that extracts the key id and the dot after it from a stored value.
 
     The expression gives an empty string if the value is not encrypted, and the placeholder
-    ``_OF_A_PERSON`` if it is encrypted with a person's own key.
+    ``OF_A_PERSON`` if it is encrypted with a person's own key.
     """
     rest = Substr(stored, _bar(stored) + (len(crypto.PREFIX) + 1), KID_LENGTH + 1)
     kid = Substr(rest, 1, StrIndex(rest, Value(".")))
     return Case(
         When(_token_starts_with(stored, crypto.PREFIX), then=kid),
-        When(_token_starts_with(stored, crypto.SUBJECT_PREFIX), then=Value(_OF_A_PERSON)),
+        When(_token_starts_with(stored, crypto.SUBJECT_PREFIX), then=Value(OF_A_PERSON)),
         default=Value(""),
     )
 

@@ -1,10 +1,10 @@
-"""Erase a person's data, repeat erasures after a restore, and export a person's data.
+"""Erase a person's data, and export it.
 
 An erasure runs in one transaction. It destroys the person's key, which makes all copies of their
 encrypted values unreadable. It also asks each registered ``Place`` (a store of personal data, such
 as model columns or the outbox) to remove what does not depend on that key, such as blind index
 tags. After the commit, the erasure is written to the journal, a record outside the database that
-survives a restore.
+survives a restore. The module ``restores`` applies it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import logging
 from base64 import b64encode
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -24,21 +23,23 @@ from django.utils import timezone
 from django.utils.functional import Promise
 from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
-from django_outbox.encryption import conf
-from django_outbox.encryption.erasure import journal
+from django_outbox.encryption import compat, conf
+from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.erasure.places import Erasure, Person, Place
-from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, JournalError
-from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subjects import Subject, SubjectLike, has_uuid, topic_subjects
+from django_outbox.encryption.exceptions import InvalidSubject, JournalError
+from django_outbox.encryption.models import DatabaseAddress, SubjectKey
+from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import Columns, refuse_impossible_id, subject_fields
-from django_outbox.encryption.subjects.keys import key_rows
 
 logger = logging.getLogger("django_outbox.encryption")
 
 #: Sent inside the transaction of an erasure, so an exception in a receiver rolls the erasure back.
 #: Arguments: ``subject`` (Subject), ``key_id`` (the id of the erased key), ``using`` (alias).
 subject_erased = Signal()
+#: Sent inside the transaction in which ``begin_anew()`` gives an erased person a new key.
+#: Arguments: ``subject`` (Subject), ``key_id`` (the id of the new key), ``using`` (alias).
+subject_began_anew = Signal()
 
 _places: dict[str, Place] = {"columns": Columns()}
 _NOT_UNDER_THE_KEY: dict[str, str | Promise] = {
@@ -120,13 +121,13 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         report.had_key = bool(living)
         # An unknown person's row is inserted as erased, but this is their first erasure.
         person = _person(subject, rows, using)
-        _clean(replace(person, is_erased=person.is_erased and not is_new), report)
+        clean(replace(person, is_erased=person.is_erased and not is_new), report)
         if not (report.erased or any(row.wrapped_by for row in rows)):
             refuse_impossible_id(subject)
         if not dry_run:
-            for row in rows if is_new else living:
-                _destroy(row, using)
-            transaction.on_commit(partial(_record, rows, report), using=using)
+            # A callback that fails, such as a receiver's, cancels all callbacks after it.
+            compat.on_commit_first(partial(_record, rows, addresses.remember(using), report), using)
+            destroy(rows if is_new else living, using)
     general = {name: str(text) for name, text in (_NOT_UNDER_THE_KEY | _unreached).items()}
     report.not_reached |= _backups(rows) | general
     return report
@@ -135,7 +136,7 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
 def begin_anew(subject: SubjectLike) -> bool:
     """Give an erased person a new key, so that data can be stored for them again.
 
-    Their old values stay erased.
+    Their old values stay erased. The signal ``subject_began_anew`` is sent in the same transaction.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :returns: True if the person got a new key. False if the person is unknown or is not erased, in
@@ -147,13 +148,15 @@ def begin_anew(subject: SubjectLike) -> bool:
     if last is None or last.wrapped:
         return False
     row = subject_keys.new_row(subject, last.generation + 1)
-    subject_keys.insert_or_read([subject_keys.with_new_key(row, using)], using)
+    with transaction.atomic(using=using):
+        stored = subject_keys.insert_or_read([subject_keys.with_new_key(row, using)], using)
+        if stored[subject].id == row.id:  # Otherwise another transaction was first.
+            subject_began_anew.send(SubjectKey, subject=subject, key_id=row.id, using=using)
     return True
 
 
 def _rows_of(subject: Subject, using: str, *, lock: bool = False) -> list[SubjectKey]:
-    rows = key_rows(using).filter(digest=subject.digest(subject_keys.active_tenant()))
-    found = list((rows.select_for_update() if lock else rows).order_by("generation"))
+    found = subject_keys.rows_of(subject.digest(subject_keys.active_tenant()), using, lock=lock)
     if not found and subject.kind not in (kinds := declared_kinds()):
         raise InvalidSubject(
             f"No field or event type names a subject of the kind {subject.kind!r}. The kinds are:"
@@ -170,23 +173,27 @@ def _person(subject: Subject, rows: list[SubjectKey], using: str) -> Person:
     return Person(subject, subject_keys.active_tenant(), using, key_ids, is_erased=is_erased)
 
 
-def _clean(person: Person, report: Erasure) -> None:
+def clean(person: Person, report: Erasure) -> None:
+    """Remove from every store of personal data what does not depend on the person's keys."""
     for place in _places.values():
         place.erase(person, report)
 
 
-def _destroy(row: SubjectKey, using: str, *, announce: bool = True) -> None:
-    row.wrapped, row.erased_at = "", row.erased_at or timezone.now()
-    row.save(using=using, update_fields=["wrapped", "wrapped_by", "erased_at"])
+def destroy(rows: list[SubjectKey], using: str, *, announce: bool = True) -> None:
+    """Destroy these keys of one person, and send ``subject_erased`` once, for the first of them."""
+    for row in rows:
+        row.wrapped, row.erased_at = "", row.erased_at or timezone.now()
+        row.save(using=using, update_fields=["wrapped", "wrapped_by", "erased_at"])
     subject_keys.forget_last_key()
-    if announce:
-        subject_erased.send(SubjectKey, subject=Subject.of(row.subject), key_id=row.id, using=using)
+    if rows and announce:
+        subject = Subject.of(rows[0].subject)
+        subject_erased.send(SubjectKey, subject=subject, key_id=rows[0].id, using=using)
 
 
-def _record(rows: list[SubjectKey], report: Erasure) -> None:
+def _record(rows: list[SubjectKey], database: DatabaseAddress, report: Erasure) -> None:
     try:
         for row in rows:
-            journal.record(row)
+            journal.record(row, database)
     except JournalError as error:
         # The erasure is committed, so raising would tell the caller the opposite of what happened.
         logger.error(
@@ -207,97 +214,6 @@ def _backups(rows: list[SubjectKey]) -> dict[str, str]:
         ) % {"ring": conf.SUBJECTS, "kids": ", ".join(kids)}
         text = f"{until} {text}"
     return {gettext_noop("backups"): text}
-
-
-# After a restore.
-
-#: The name in ``Erasure.not_reached`` for data that was stored under the id of an erased person
-#: after a restore, and that may belong to somebody else.
-ID_IN_USE = gettext_noop("id in use again")
-
-
-def erase_again(*, dry_run: bool = False) -> Iterator[Erasure]:
-    """Repeat the erasures that a database restore has undone, and yield a report for each.
-
-    They are the erasures that the journal lists but the database does not reflect.
-    """
-    living, unknown = journal.unapplied()
-    for entry in (*living, *unknown):
-        with journal.in_tenant_if_known(entry.tenant):
-            report = _apply(entry.read(), dry_run)
-        yield report
-
-
-def has_restored_data(entry: journal.Entry) -> bool:
-    """Return whether repeating the erasure in this journal entry would find data of the person."""
-    with journal.in_tenant_if_known(entry.tenant):
-        try:
-            report = _apply(entry.read(), dry_run=True)
-        except ErasureRefused:
-            return True
-    return report.had_key or bool(report.erased) or ID_IN_USE in report.not_reached
-
-
-def _apply(recorded: SubjectKey, dry_run: bool) -> Erasure:
-    using, subject = subject_keys.keys_alias(), Subject.of(recorded.subject)
-    report = Erasure(subject, dry_run, is_journalled=True)
-    with transaction.atomic(using=using):
-        rows = list(key_rows(using).filter(digest=recorded.digest).select_for_update())
-        row = next((each for each in rows if each.id == recorded.id), recorded)
-        others = [each.generation for each in rows if each is not row]
-        if row is recorded and recorded.generation in others:
-            # Another key was created for this id after the restore, and has the recorded key's place.
-            row.digest = row.id
-        is_current = all(each < row.generation for each in others)
-        report.had_key = bool(row.wrapped)
-        key_ids = frozenset([row.id])
-        _clean(Person(subject, row.tenant, using, key_ids, is_current, is_erased=True), report)
-        if not dry_run:
-            if row is recorded:
-                row.save(using=using, force_insert=True)
-            row.erased_at = recorded.erased_at
-            row.wrapped_by = " ".join(sorted({*f"{row.wrapped_by} {recorded.wrapped_by}".split()}))
-            _destroy(row, using, announce=is_current)
-        # A key from begin_anew() has a higher generation, so this one was created after the restore.
-        if any(each.wrapped and each.generation <= row.generation for each in rows if each != row):
-            if has_uuid(subject) and row.tenant == subject_keys.active_tenant():
-                return erase(subject, dry_run=dry_run)
-            report.not_reached[ID_IN_USE] = gettext(
-                "Data was stored under this id after the restore. A restore also resets sequences,"
-                " so the data may belong to another person. If it is the same person, erase them"
-                " again."
-            )
-    return report
-
-
-def keep_erasures(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> None:
-    """Keep erasures in effect when ``loaddata`` saves a person's key row (``pre_save`` receiver).
-
-    If the database has the key as erased, it stays erased, whatever the fixture contains. If only
-    the fixture has it as erased, the person is fully erased in this database too. Saving only the
-    row would make ``outbox_erase --again`` treat the erasure as done, and leave data behind.
-    """
-    if not raw:
-        return
-    stored = key_rows(using).filter(pk=instance.pk).first()
-    if instance.wrapped:
-        if stored is not None and not stored.wrapped:
-            instance.wrapped, instance.erased_at = "", stored.erased_at
-            instance.wrapped_by = stored.wrapped_by
-    elif subject_keys.database_problem(using) is not None:
-        return
-    elif stored is None:
-        # The database may have values from before the person had a key. Wait for the whole fixture,
-        # which may give the person a newer key. Skip a row that has lost its place in _apply().
-        if instance.digest != instance.id:
-            transaction.on_commit(partial(_apply_loaded, instance), using=using)
-    elif stored.wrapped:
-        _apply_loaded(instance)
-
-
-def _apply_loaded(row: SubjectKey) -> None:
-    with journal.in_tenant_if_known(row.tenant):
-        _apply(row, dry_run=False)
 
 
 # Export.

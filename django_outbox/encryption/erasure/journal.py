@@ -1,17 +1,19 @@
 """The erasure journal: a record outside the database, for repeating erasures after a restore.
 
-Each erased key has one small JSON file, ``erasures/[tenant-<name>/]<key id>.json``, in the storage
-that ``OUTBOX_ENCRYPTION["ERASURE_JOURNAL"]`` names. A file holds no key and no personal value.
+Each erased key has one small JSON file, ``erasures/[tenant-<name>/]<key id>_at_<label>.json``, in
+the storage that ``OUTBOX_ENCRYPTION["ERASURE_JOURNAL"]`` names. The label stands for the database
+that erased the key (see ``addresses``). A file holds no key and no personal value.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from datetime import datetime
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
 from django.conf import settings
@@ -21,17 +23,23 @@ from django.utils import timezone
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.conf import encryption_settings
+from django_outbox.encryption.erasure import addresses
 from django_outbox.encryption.exceptions import EncryptionSettingsError, JournalError
-from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
+from django_outbox.encryption.models import DatabaseAddress, SubjectKey
+from django_outbox.encryption.scanning.locations import in_tenant
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects.keys import in_chunks, key_rows, keys_alias
+from django_outbox.encryption.subjects.keys import key_rows
 from django_outbox.encryption.tenancy import UnknownTenant
 
+_T = TypeVar("_T")
 _ROOT, _TENANT = "erasures", "tenant-"
-#: Matches the name of a journal file and captures the key id. A storage adds a suffix to the name
-#: if two processes write the same file.
-_FILE = re.compile(rf"([0-9a-f]{{{crypto.KEY_ID_LENGTH}}})\w*\.json")
+_LABEL = rf"[0-9a-f]{{{addresses.LABEL_LENGTH}}}"
+#: Matches the name of a journal file. Earlier versions wrote no label. A storage adds a suffix to
+#: the name if the file exists.
+_FILE = re.compile(
+    rf"(?P<id>[0-9a-f]{{{crypto.KEY_ID_LENGTH}}})(?:_at_(?P<label>{_LABEL}))?\w*"
+    rf"\.(?:json|dismissed-by-(?P<by>{_LABEL}))"
+)
 
 
 def storage() -> Storage:
@@ -69,67 +77,104 @@ def _listed(directory: str) -> tuple[list[str], list[str]]:
             return [], []
 
 
-def record(row: SubjectKey) -> None:
-    """Write the journal file that records this key as erased, unless the file exists."""
-    name = f"{_directory(row.tenant)}/{row.id}.json"
+def record(row: SubjectKey, database: DatabaseAddress) -> None:
+    """Record that this database has erased the key, unless a readable file already says so."""
+    name = f"{_directory(row.tenant)}/{row.id}_at_{database.label}.json"
     entry = {
         "subject": row.subject,
         "generation": row.generation,
         "erased_at": (row.erased_at or timezone.now()).isoformat(),
         "wrapped_by": row.wrapped_by.split(),
+        "database": database.address,
     }
     with _using_storage(f"write {name}") as found:
-        if not found.exists(name):
+        if not (found.exists(name) and Entry(row.id, row.tenant, database.label, [name]).read()):
             found.save(name, ContentFile(json.dumps(entry).encode()))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Entry:
-    """A reference to the file in the erasure journal that records one erased key."""
+    """The journal's record that one database has erased one key."""
 
     key_id: str
     tenant: str
-    name: str
+    #: The label of the database, or an empty string for an entry of an earlier version.
+    label: str
+    #: The files of this entry. There are several if two processes wrote it, or if it was repaired.
+    names: list[str] = field(default_factory=list)
+    #: The labels of the databases in which an operator has decided not to apply this entry.
+    dismissed_by: set[str] = field(default_factory=set)
 
-    def read(self) -> SubjectKey:
-        """Read the journal file, and return it as an unsaved ``SubjectKey`` that is erased."""
-        with _using_storage(f"read {self.name}") as found, found.open(self.name) as file:
-            entry = json.loads(file.read())
-            subject, erased_at = (
-                Subject.of(entry["subject"]),
-                datetime.fromisoformat(entry["erased_at"]),
-            )
-            if settings.USE_TZ and timezone.is_naive(erased_at):
-                erased_at = timezone.make_aware(erased_at)
-            return SubjectKey(
-                id=self.key_id,
-                subject=str(subject),
-                tenant=self.tenant,
-                digest=subject.digest(self.tenant),
-                generation=int(entry["generation"]),
-                wrapped_by=" ".join(entry["wrapped_by"]),
-                erased_at=erased_at,
-            )
+    def is_of(self, labels: Collection[str]) -> bool:
+        """Return whether the entry applies to a database that has had these labels."""
+        return not self.label or self.label in labels
+
+    def read(self) -> SubjectKey | None:
+        """Return the erased key as an unsaved ``SubjectKey``, or None if no file is readable."""
+        return self._first(self._row)
+
+    def address(self) -> str:
+        """Return the address of the database that wrote the entry, if it can be read."""
+        return self._first(lambda content: str(content["database"])) or "unknown address"
+
+    def dismiss(self, database: DatabaseAddress) -> None:
+        """Record in the journal that this entry of another database does not apply to this one."""
+        stem = f"{_directory(self.tenant)}/{self.key_id}_at_{self.label}"
+        name = f"{stem}.dismissed-by-{database.label}"
+        with _using_storage(f"write {name}") as found:
+            found.save(name, ContentFile(json.dumps({"database": database.address}).encode()))
+        self.dismissed_by.add(database.label)
+
+    def _first(self, convert: Callable[[Any], _T]) -> _T | None:
+        for name in self.names:
+            with (
+                suppress(JournalError),
+                _using_storage(f"read {name}") as found,
+                found.open(name) as file,
+            ):
+                return convert(json.loads(file.read()))
+        return None
+
+    def _row(self, content: Any) -> SubjectKey:
+        subject = Subject.of(content["subject"])
+        erased_at = datetime.fromisoformat(content["erased_at"])
+        if settings.USE_TZ and timezone.is_naive(erased_at):
+            erased_at = timezone.make_aware(erased_at)
+        return SubjectKey(
+            id=self.key_id,
+            subject=str(subject),
+            tenant=self.tenant,
+            digest=subject.digest(self.tenant),
+            generation=int(content["generation"]),
+            wrapped_by=" ".join(content["wrapped_by"]),
+            erased_at=erased_at,
+        )
 
 
-def entries() -> dict[str, list[Entry]]:
-    """Return the erasure journal's entries by tenant name, without reading their files.
-
-    The entries of persons who belong to no tenant are under the empty string.
-    """
+def entries() -> list[Entry]:
+    """Return the journal's entries for all tenants and databases, without reading their files."""
     directories = (each for each in _listed(_ROOT)[0] if each.startswith(_TENANT))
-    found: dict[str, list[Entry]] = {}
-    for tenant in ["", *sorted(unquote(each.removeprefix(_TENANT)) for each in directories)]:
-        directory = _directory(tenant)
-        matches = filter(None, map(_FILE.fullmatch, sorted(_listed(directory)[1])))
-        by_id = {match[1]: Entry(match[1], tenant, f"{directory}/{match[0]}") for match in matches}
-        found[tenant] = list(by_id.values())
-    return found
+    tenants = ["", *sorted(unquote(each.removeprefix(_TENANT)) for each in directories)]
+    return [entry for tenant in tenants for entry in entries_of(tenant)]
 
 
-def key_ids() -> set[str]:
-    """Return the ids of all per-person keys that the journal records as erased."""
-    return {entry.key_id for listed in entries().values() for entry in listed}
+def entries_of(tenant: str) -> list[Entry]:
+    """Return the entries of one tenant, or for an empty name those that belong to no tenant."""
+    directory, found = _directory(tenant), dict[tuple[str, str], Entry]()
+    for match in filter(None, map(_FILE.fullmatch, sorted(_listed(directory)[1]))):
+        key_id, label = match["id"], match["label"] or ""
+        entry = found.setdefault((key_id, label), Entry(key_id, tenant, label))
+        if match["by"]:
+            entry.dismissed_by.add(match["by"])
+        else:
+            entry.names.append(f"{directory}/{match[0]}")
+    return [entry for entry in found.values() if entry.names]
+
+
+def own(listed: Iterable[Entry], using: str) -> list[Entry]:
+    """Return the entries of this database, and of the databases that it was copied from."""
+    labels = addresses.labels(using)
+    return [entry for entry in listed if entry.is_of(labels)]
 
 
 @contextmanager
@@ -146,33 +191,7 @@ def in_tenant_if_known(tenant: str) -> Iterator[None]:
         yield
 
 
-def unapplied() -> tuple[list[Entry], list[Entry]]:
-    """Return the erasures that a database restore has undone, as two lists of journal entries.
-
-    In the first list, the person's key is back, because the backup is from before the erasure. In
-    the second, the database has no row for the key, because the backup is from before the person
-    was first stored.
-    """
-    living: list[Entry] = []
-    unknown: list[Entry] = []
-    for tenant, listed in entries().items():
-        if not listed:
-            continue
-        with in_tenant_if_known(tenant):
-            using = keys_alias()
-            if not (is_configured(using) and has_table(SubjectKey, using)):
-                continue
-            for part in in_chunks(listed):
-                rows = key_rows().filter(pk__in=[entry.key_id for entry in part])
-                wrapped = dict(rows.values_list("pk", "wrapped"))
-                living += (entry for entry in part if wrapped.get(entry.key_id))
-                unknown += (entry for entry in part if entry.key_id not in wrapped)
-    return living, unknown
-
-
-def unrecorded(using: str, recorded: set[str]) -> list[SubjectKey]:
-    """Return the erased keys in the database that are missing from the erasure journal.
-
-    ``recorded`` holds the key ids that are in the journal.
-    """
-    return [row for row in key_rows(using).filter(wrapped="") if row.id not in recorded]
+def unrecorded(using: str, recorded: Iterable[Entry]) -> list[SubjectKey]:
+    """Return the erased keys in the database that have no entry among ``recorded``."""
+    key_ids = {entry.key_id for entry in recorded}
+    return [row for row in key_rows(using).filter(wrapped="") if row.id not in key_ids]

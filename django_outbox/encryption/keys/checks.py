@@ -99,9 +99,9 @@ def _check_source(
         # A single failing value under an old key may simply be damaged. That is only a warning, so
         # that migrate can run.
         if each.is_total and (each.tried > 1 or each.kid == conf.keyring().primary.kid):
-            yield checks.Error(str(each), hint=each.HINT, id="django_outbox_encryption.E050")
+            yield checks.Error(str(each), hint=each.hint, id="django_outbox_encryption.E050")
         else:
-            yield checks.Warning(str(each), hint=each.HINT, id="django_outbox_encryption.W050")
+            yield checks.Warning(str(each), hint=each.hint, id="django_outbox_encryption.W050")
 
 
 def _not_verified(source: rotation.Source, location: Location, reason: str) -> CheckMessage:

@@ -17,7 +17,7 @@ from typing import Any
 from django.db import Error, IntegrityError, connections, router, transaction
 from django.db.models.functions import Now
 
-from django_outbox.encryption import conf
+from django_outbox.encryption import compat, conf
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
@@ -241,7 +241,7 @@ def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
     now = time.monotonic()
     was_verified = use in _verified
     if was_verified:
-        if _is_in_test_case(home):
+        if compat.is_in_test_case(home):  # Another query could make assertNumQueries fail.
             _verified[use] = now + KNOWN_FOR
             return
         # Set before the query, so that other threads and the next value of a loop do not repeat it.
@@ -285,15 +285,6 @@ def _remember(use: _Use, home: str, now: float) -> None:
     # Outside a transaction, the callback runs immediately.
     _commit_hooks[use] = connections[home].run_on_commit
     transaction.on_commit(partial(_committed, use), using=home)
-
-
-def _is_in_test_case(home: str) -> bool:
-    """Return whether the database with the alias ``home`` is in the transaction of a ``TestCase``.
-
-    An additional query there could make ``assertNumQueries`` fail.
-    """
-    blocks: list[Any] = connections[home].atomic_blocks
-    return any(getattr(block, "_from_testcase", False) for block in blocks[:1])
 
 
 def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from typing import Any
 
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
 from django_outbox.encryption.models import ExportedKey, KeyFingerprint
-from django_outbox.encryption.rotation import Census, Source, Task
+from django_outbox.encryption.rotation import OF_A_PERSON, Census, Source, Task
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import Inspectable, locations_of, survey
+from django_outbox.encryption.subjects.keys import LOAD_NEWEST_DUMP
 from django_outbox.encryption.subjects.rotation import PendingErasure, pending_erasures
 
 
@@ -44,16 +45,25 @@ class Unreadable:
 class Undecryptable:
     """A count of the sampled values in one column or table that failed to decrypt with one key."""
 
-    HINT: ClassVar[str] = (
-        "The keyring lacks the key that encrypted them or has another key under its id, or the values"
-        " are damaged or were encrypted for another field. Put the original key into the keyring."
-    )
-
     source: str
     location: str
     kid: str
     failed: int
     tried: int
+
+    @property
+    def hint(self) -> str:
+        """What the failure means, and how to fix it."""
+        if self.kid == OF_A_PERSON:
+            return (
+                "The persons' keys are missing or cannot be decrypted with the keyring subjects, or"
+                f" the values are damaged or were encrypted for another field. {LOAD_NEWEST_DUMP}"
+            )
+        return (
+            "The keyring lacks the key that encrypted them or has another key under its id, or the"
+            " values are damaged or were encrypted for another field. Put the original key into the"
+            " keyring."
+        )
 
     @property
     def is_total(self) -> bool:
@@ -280,7 +290,7 @@ def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport
                 with location.entered():
                     without_key, failed = _verified(source, location, counted, rings)
                 lost += without_key
-                problems += (f"{each} {each.HINT}" for each in failed)
+                problems += (f"{each} {each.hint}" for each in failed)
     exports = list(_exports(rings[conf.DEFAULT])) if conf.DEFAULT in rings else []
     pending = list(pending_erasures(rings[conf.SUBJECTS])) if conf.SUBJECTS in rings else []
     return KeyReport(keys, topics, exports, values, [*problems, *map(str, lost)], lost, pending)

@@ -12,7 +12,7 @@ from django.db import Error, router
 from django.db.models import NOT_PROVIDED, AutoField, EmailField, GenericIPAddressField
 
 from django_outbox.encryption import conf
-from django_outbox.encryption.erasure import declared_kinds, has_restored_data, journal
+from django_outbox.encryption.erasure import declared_kinds, journal, restores
 from django_outbox.encryption.exceptions import JournalError
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.models import SubjectKey
@@ -120,10 +120,11 @@ def check_journal(
     if database_identity(subject_keys.keys_alias()) not in map(database_identity, databases):
         return []
     try:
-        living, unknown = journal.unapplied()
-        if not living:
-            living, unknown = _split_by_data(unknown)
-        unrecorded = _count_unrecorded(databases)
+        entries = journal.entries()
+        own, foreign = restores.undone(entries)
+        living = [each for each in own if each.is_living] or _with_data(own)
+        unknown = [each for each in own if not each.is_living and each not in living]
+        unrecorded = _count_unrecorded(entries, databases)
     except JournalError as error:
         return [_message("E087", str(error), "Without the journal, a restore may go unnoticed.")]
     except Error:
@@ -142,30 +143,38 @@ def check_journal(
             " could be stored for these persons again."
         )
         found.append(_message("W088", text, _AGAIN))
+    if foreign:
+        text = (
+            f"The journal has {len(foreign):,} erasures that another database has written, such as"
+            " a staging copy. They are not in effect in this database."
+        )
+        hint = "To see them and decide, run: manage.py outbox_erase --again --dry-run"
+        found.append(_message("W090", text, hint))
     if unrecorded:
         text = f"{unrecorded:,} erasures are not in the journal, so a restore would undo them."
         found.append(_message("W089", text, f"Check the journal's storage. {_AGAIN}"))
     return found
 
 
-def _split_by_data(entries: list[journal.Entry]) -> tuple[list[journal.Entry], list[journal.Entry]]:
-    """Split journal entries into two lists: persons with data in the database, and the others.
+def _with_data(undone: list[restores.Undone]) -> list[restores.Undone]:
+    """Return those of the erasures whose person has data in the database, although not that key.
 
-    ``entries`` are erasures of persons whose key has no row in the database. A restored backup can
-    still hold such a person's values, if they were saved before the field had a ``subject``. The
-    caller reports the first list as an error. The second is only a warning, because a new database,
+    A restored backup can hold such a person's values, if they were saved before the field had a
+    ``subject``. That is an error. The other erasures are only a warning, because a new database,
     such as a test database, has no record of any erasure.
     """
     try:
-        with_data = set(filter(has_restored_data, entries))
+        return list(filter(restores.has_restored_data, undone))
     except (Error, ImproperlyConfigured):
-        return [], entries  # Migrations are pending, or other checks report the settings.
-    return list(with_data), [each for each in entries if each not in with_data]
+        return []  # Migrations are pending, or other checks report the settings.
 
 
-def _count_unrecorded(databases: Sequence[str]) -> int:
-    recorded, count = journal.key_ids(), 0
+def _count_unrecorded(entries: list[journal.Entry], databases: Sequence[str]) -> int:
+    count = 0
     for location in locations_of(SubjectKey, among=databases):
         with location.entered():
-            count += len(journal.unrecorded(location.alias, recorded))
+            own = journal.own(entries, location.alias)
+            missing = journal.unrecorded(location.alias, own)
+        families = {subject_keys.family_of(row.id) for row in missing}
+        count += len(families - {subject_keys.family_of(entry.key_id) for entry in own})
     return count

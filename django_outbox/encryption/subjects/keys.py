@@ -24,6 +24,7 @@ from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionSettingsError,
+    KeyDestroyed,
     SubjectErased,
     UnknownKey,
 )
@@ -35,6 +36,11 @@ from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import detected
 
 WRAPPING_CONTEXT = "django_outbox_encryption.subjectkey.wrapped"
+#: The step that is missing if a restored backup has persons' keys that cannot be decrypted.
+LOAD_NEWEST_DUMP = (
+    "If you have restored a backup, load the newest dump of django_outbox_encryption.SubjectKey"
+    " over it: manage.py loaddata keys.json"
+)
 #: The number of values in one ``IN`` list. SQLite may allow only 999 parameters.
 _CHUNK = 900
 
@@ -83,6 +89,26 @@ def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
     )
 
 
+def family_of(key_id: str) -> str:
+    """Return the part of a key's id that it shares with the keys that replace it after a leak.
+
+    A key from ``begin_anew()`` starts another family. The id therefore tells which keys an erasure
+    covers, even if it was recorded before they were created, or in another copy of the database.
+    """
+    return key_id[: crypto.KEY_ID_LENGTH // 2]
+
+
+def successor_of(row: SubjectKey) -> SubjectKey:
+    """Return an unsaved ``SubjectKey``, with no key in it yet, that replaces a living key."""
+    return SubjectKey(
+        id=family_of(row.id) + os.urandom(crypto.KEY_ID_LENGTH // 4).hex(),
+        subject=row.subject,
+        tenant=row.tenant,
+        digest=row.digest,
+        generation=row.generation + 1,
+    )
+
+
 def with_new_key(row: SubjectKey, using: str) -> SubjectKey:
     """Generate a random key, put it encrypted into ``row``, and return that row without saving."""
     __traceback_hide__ = True
@@ -95,6 +121,11 @@ def wrap(secret: bytes, row: SubjectKey, key: Key) -> str:
     """Encrypt a person's key with a key of the keyring ``subjects``, for storing in this row."""
     __traceback_hide__ = True
     return crypto.seal(secret, key, WRAPPING_CONTEXT, f"{row.id}:{row.digest}")
+
+
+def joint_wrappers(*copies: SubjectKey) -> str:
+    """Return a value for ``wrapped_by`` with the keys that have wrapped any of these copies."""
+    return " ".join(dict.fromkeys(kid for row in copies for kid in row.wrapped_by.split()))
 
 
 # Reading.
@@ -126,7 +157,11 @@ def unwrap(wrapped: str) -> SubjectSecret:
     ring, last = conf.keyring(conf.SUBJECTS), _last[0]
     if last is not None and last[0] == wrapped and last[1] is ring:
         return last[2]
-    secret = crypto.open_stored(wrapped, ring, WRAPPING_CONTEXT)
+    try:
+        secret = crypto.open_stored(wrapped, ring, WRAPPING_CONTEXT)
+    except KeyDestroyed as error:
+        error.reason = f"has been destroyed, but still wraps this person's key. {LOAD_NEWEST_DUMP}"
+        raise
     key = SubjectSecret(wrapped[: crypto.KEY_ID_LENGTH], secret)
     _last[0] = wrapped, ring, key
     return key
@@ -183,8 +218,25 @@ def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, Sub
     """
     tenant = active_tenant()
     by_digest = {subject.digest(tenant): subject for subject in subjects}
-    rows = (row for part in in_chunks(by_digest) for row in key_rows(using).filter(digest__in=part))
-    return {by_digest[row.digest]: row for row in sorted(rows, key=lambda row: row.generation)}
+    return {by_digest[digest]: row for digest, row in newest_rows(by_digest, using).items()}
+
+
+def rows_of(digest: str, using: str, *, lock: bool = False) -> list[SubjectKey]:
+    """Return all keys of the person with this digest, oldest first."""
+    rows = key_rows(using).filter(digest=digest).order_by("generation")
+    if not lock:
+        return list(rows)
+    # A statement that waited for a lock does not see a key that the lock's holder has added.
+    found: list[SubjectKey] = []
+    while len(locked := list(rows.select_for_update())) > len(found):
+        found = locked
+    return locked
+
+
+def newest_rows(digests: Iterable[str], using: str) -> dict[str, SubjectKey]:
+    """Return the newest key of each person with one of these digests, by digest."""
+    rows = (row for part in in_chunks(digests) for row in key_rows(using).filter(digest__in=part))
+    return {row.digest: row for row in sorted(rows, key=lambda row: row.generation)}
 
 
 def is_erased(subject: Subject | str | tuple[str, Any]) -> bool:

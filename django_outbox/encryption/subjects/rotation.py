@@ -2,11 +2,13 @@
 
 Rotating the keyring ``subjects`` re-encrypts only each person's key, not the field values that this
 key encrypts. A field value is rewritten only if it is not encrypted with the key of the person
-whose id is in its row, if that person was erased, or if its blind index tag is being renewed.
+whose id is in its row, if that person was erased or has a newer key, or if its blind index tag is
+being renewed.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -15,10 +17,11 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from django.core.exceptions import ValidationError
-from django.db.models import Count, F, Model
+from django.db import transaction
+from django.db.models import Count, Exists, F, Model, OuterRef, Q, QuerySet
 
 from django_outbox.encryption import conf, crypto
-from django_outbox.encryption.erasure import journal
+from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.fields import column_text
 from django_outbox.encryption.keys import fingerprints
@@ -46,7 +49,9 @@ from django_outbox.encryption.subjects.columns import (
     subject_fields,
 )
 from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.encryption.subjects.keys import in_chunks, key_rows
+from django_outbox.encryption.subjects.keys import family_of, in_chunks, key_rows
+
+_RESTORED = "was erased. Run outbox_erase --again."
 
 
 def sources() -> Iterator[Source]:
@@ -70,6 +75,8 @@ class _Outdated(NamedTuple):
     #: The tenant and the person whose key should encrypt the value, or None if the value does not
     #: move to another person's key.
     target: tuple[str, Subject] | None
+    #: The key that has replaced ``key`` after a leak, if there is one.
+    successor: SubjectKey | None = None
 
 
 class SubjectFieldSource(FieldSource):
@@ -122,6 +129,7 @@ class SubjectFieldSource(FieldSource):
         keys: dict[str | None, SubjectKey] = {}
         for part in in_chunks({crypto.subject_key_id(raw) for _, raw, _ in batch} - {None}):
             keys.update(key_rows(task.using).in_bulk(part))
+        newest = subject_keys.newest_rows({key.digest for key in keys.values()}, task.using)
         is_shared, tenant = may_be_of_other_tenant(self.field.model), subject_keys.active_tenant()
         for pk, raw, identifier in batch:
             subject, key = (
@@ -136,6 +144,8 @@ class SubjectFieldSource(FieldSource):
                     yield _Outdated(pk, raw, None, None)
             elif key.wrapped and subject is not None and str(subject) != key.subject:
                 yield _Outdated(pk, raw, key, (key.tenant, subject))
+            elif key.wrapped and (last := newest.get(key.digest, key)).wrapped and last != key:
+                yield _Outdated(pk, raw, key, None, last)
             elif not key.wrapped or (task.index and self._has_old_tag(raw, key, task.using)):
                 yield _Outdated(pk, raw, key, None)
 
@@ -174,7 +184,7 @@ class SubjectFieldSource(FieldSource):
         if task.dry_run:
             return raw
         if key is not None and value.target is None:
-            secret = subject_keys.secret_of(key)
+            secret = subject_keys.secret_of(value.successor or key)
         elif (secret := secrets[value.target]) is None:
             return crypto.ERASED
         tag = field.tag_for(plaintext, task.using)
@@ -237,17 +247,22 @@ class SubjectKeySource:
         """
         __traceback_hide__ = True
         ring = conf.keyring(conf.SUBJECTS)
-        if after is None and not task.dry_run and _has_journal():
-            for row in journal.unrecorded(task.using, self._journalled):
-                journal.record(row)
+        if (
+            after is None
+            and not task.dry_run
+            and (journalled := self._journalled(task.using)) is not None
+        ):
+            for row in journal.unrecorded(task.using, journalled):
+                journal.record(row, addresses.remember(task.using))
+        erased = self._erased_families(task.using)
         batch = next_batch(key_rows(task.using).exclude(wrapped=""), after, task.limit)
         current = f"{crypto.BAR}{crypto.header(ring.primary.kid)}"
         changes, failures = list[Change](), list[UnchangedRow]()
         for row in (each for each in batch if current not in each.wrapped):
-            if row.id in self._journalled:
+            if family_of(row.id) in erased:
                 # A restore brought this erased key back. Re-encrypting it would keep it readable
                 # after the old keyring key is destroyed.
-                failures.append(UnchangedRow(row.id, "was erased. Run outbox_erase --again."))
+                failures.append(UnchangedRow(row.id, _RESTORED))
                 continue
             try:
                 changes.append(_rewrapped(row, ring, task))
@@ -263,12 +278,70 @@ class SubjectKeySource:
         return Step(end, changed, len(changes) - changed, tuple(failures))
 
     @cached_property
-    def _journalled(self) -> set[str]:
-        return journal.key_ids() if _has_journal() else set()
+    def _entries(self) -> list[journal.Entry]:
+        return journal.entries()
+
+    def _journalled(self, using: str) -> list[journal.Entry] | None:
+        """Return the database's entries in the erasure journal, or None if there is no journal."""
+        if conf.encryption_settings().erasure_journal is None:
+            return None
+        return journal.own(self._entries, using)
+
+    def _erased_families(self, using: str) -> set[str]:
+        return {family_of(entry.key_id) for entry in self._journalled(using) or ()}
 
 
-def _has_journal() -> bool:
-    return conf.encryption_settings().erasure_journal is not None
+class NewKeys(SubjectKeySource):
+    """Gives a new key to each person whose key is older than the primary key of ``subjects``.
+
+    Somebody who has an old dump and an old key of ``subjects`` knows such a key. The person keeps
+    it, for messages and backups, but nothing new is encrypted with it. No progress is recorded,
+    because ``wrapped_by`` shows whether any other key has ever wrapped a person's key.
+    """
+
+    name = "new keys for persons"
+
+    def remaining(self, task: Task) -> int:
+        """Count the persons who still need a new key."""
+        return self._exposed(task.using).count()
+
+    def step(self, task: Task, after: Any) -> Step:
+        """Give new keys to the next batch of persons, after the key whose id is ``after``."""
+        __traceback_hide__ = True
+        batch = next_batch(self._exposed(task.using), after, task.limit)
+        erased = self._erased_families(task.using)
+        failures = [UnchangedRow(row.id, _RESTORED) for row in batch if family_of(row.id) in erased]
+        wanted = [row for row in batch if family_of(row.id) not in erased]
+        changed = len(wanted) if task.dry_run else sum(_replace(row, task.using) for row in wanted)
+        end = batch[-1].pk if len(batch) == task.limit else None
+        return Step(end, changed, len(wanted) - changed, tuple(failures))
+
+    def has_seen_rotation(self, using: str) -> bool:
+        """Return whether any key but the primary one of ``subjects`` has wrapped a person's key."""
+        return self._older(using).exists()
+
+    def _exposed(self, using: str) -> QuerySet[SubjectKey]:
+        newer = Q(digest=OuterRef("digest"), generation__gt=OuterRef("generation"))
+        return self._older(using).filter(~Exists(key_rows(using).filter(newer)))
+
+    def _older(self, using: str) -> QuerySet[SubjectKey]:
+        kid = conf.keyring(conf.SUBJECTS).primary.kid
+        # Unlike "exact", "regex" distinguishes case on MySQL too.
+        return key_rows(using).exclude(wrapped="").exclude(wrapped_by__regex=f"^{re.escape(kid)}$")
+
+
+def _replace(row: SubjectKey, using: str) -> bool:
+    """Add a key that replaces this one. Return False if its row has changed since it was read."""
+    __traceback_hide__ = True
+    successor = subject_keys.with_new_key(subject_keys.successor_of(row), using)
+    # One person at a time, because holding the locks of several could deadlock with erasures.
+    with transaction.atomic(using=using):
+        # An update, unlike a lock, makes an erasure with an older snapshot fail instead of missing
+        # the new key.
+        if not key_rows(using).filter(pk=row.pk, wrapped=row.wrapped).update(wrapped=row.wrapped):
+            return False
+        key_rows(using).bulk_create([successor], ignore_conflicts=True)
+        return key_rows(using).filter(pk=successor.pk).exists()
 
 
 def _rewrapped(row: SubjectKey, ring: Keyring, task: Task) -> Change:

@@ -1,4 +1,4 @@
-"""Erase and export one person's messages and stored dead letters, and send the erasure event.
+"""Erase and export one person's messages and stored dead letters.
 
 Fields that are encrypted with the person's key need no change, because that key is destroyed. An
 erasure clears the blind index tag of the person's messages, and overwrites their other personal
@@ -8,23 +8,20 @@ fields with a marker that means "erased".
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any, TypeVar
-from uuid import UUID
 
 from django.apps import apps
-from django.conf import settings
 from django.db.models import Model, Q, QuerySet, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains, IContains
 from django.utils.functional import Promise
 from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
-from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.consumers.failures import forget_tracebacks
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import outbox_alias
 from django_outbox.encryption import erasure
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.erasure.journal import in_tenant_if_known
@@ -43,7 +40,7 @@ from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.subjects import Subject, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import may_be_of_other_tenant
-from django_outbox.event_types.registry import all_event_types, event_type, latest_version
+from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.schemas import member_at
 from django_outbox.event_types.sealing import (
     is_foreign,
@@ -57,7 +54,7 @@ from django_outbox.messages import read_json
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.events import StoredEvent, stored_events
 from django_outbox.operations.messages.story import as_received
-from django_outbox.producer import enqueue
+from django_outbox.operations.personal_data import announcements
 from django_outbox.tenants import TENANT_HEADER
 from django_outbox.validation import byte_length, write_json
 
@@ -122,11 +119,7 @@ def install() -> None:
     if topic_subjects:
         register_source(LeftoverSource())
         register_source(LeftoverDeadLetters())
-    # Parsing caches the settings, which a project without the event may still want to replace.
-    given = getattr(settings, "OUTBOX", None)
-    if isinstance(given, Mapping) and "ERASURE_TOPIC" in given and not settings_problems():
-        declare_erasure_event()
-    erasure.subject_erased.connect(send_erasure_event, dispatch_uid=__name__)
+    announcements.install()
 
 
 class Messages:
@@ -462,44 +455,3 @@ def _scrub_dead_letter(
         _mark_erased(message, readable, outbox_alias())
         event.save(message.payload, outbox_alias())
     return True
-
-
-# The erasure event.
-
-
-class SubjectErasedEvent:
-    """A person was erased. Erase what you hold about them."""
-
-    schema = {
-        "type": "object",
-        "properties": {"kind": {"type": "string"}, "id": {"type": "string"}},
-        "required": ["kind", "id"],
-    }
-
-
-def declare_erasure_event() -> str:
-    """Register an event type for ``OUTBOX["ERASURE_TOPIC"]``, unless that topic already has one.
-
-    Return the topic, or an empty string if the setting is not set.
-    """
-    topic = outbox_settings().erasure_topic
-    if topic and latest_version(topic) is None:
-        event_type(topic)(SubjectErasedEvent)
-    return topic
-
-
-def send_erasure_event(subject: Subject, key_id: str, **kwargs: Any) -> None:
-    """Enqueue an event that announces an erasure, if ``OUTBOX["ERASURE_TOPIC"]`` is set.
-
-    This is a receiver of the signal ``subject_erased``.
-    """
-    if topic := declare_erasure_event():
-        with database_for(outbox_alias()).atomic():
-            enqueue(
-                topic,
-                {"kind": subject.kind, "id": subject.id},
-                # Derive the message id from the key id, so that consumers skip the event as a
-                # duplicate if the erasure is repeated after a restore.
-                message_id=UUID(key_id, version=4),
-                on_conflict="ignore",
-            )

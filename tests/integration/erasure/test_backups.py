@@ -17,7 +17,7 @@ from django_outbox.encryption.exceptions import (
     KeyDestroyed,
     UnknownKey,
 )
-from django_outbox.encryption.models import KeyFingerprint, SubjectKey
+from django_outbox.encryption.models import DatabaseAddress, KeyFingerprint, SubjectKey
 from django_outbox.encryption.subjects.checks import check_journal
 from django_outbox.encryption.subjects.keys import WRAPPING_CONTEXT
 from django_outbox.encryption.subjects.rotation import SubjectKeySource, pending_erasures
@@ -42,7 +42,8 @@ from tests.support.tenants import HOOK, tenant
 __all__ = ["destroys_keys"]
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
 
-TABLES = [model._meta.db_table for model in (Patient, OutboxMessage, SubjectKey, KeyFingerprint)]
+MODELS = (Patient, OutboxMessage, SubjectKey, KeyFingerprint, DatabaseAddress)
+TABLES = [model._meta.db_table for model in MODELS]
 KEYS = "django_outbox_encryption.SubjectKey"
 
 

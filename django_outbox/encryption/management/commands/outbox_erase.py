@@ -8,20 +8,22 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from django_outbox.encryption.audit import audited
-from django_outbox.encryption.erasure import ID_IN_USE, erase, erase_again, journal
+from django_outbox.encryption.audit import Report, audited
+from django_outbox.encryption.erasure import erase, journal, restores
 from django_outbox.encryption.erasure.places import Erasure
-from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.erasure.restores import ID_IN_USE
+from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.management import (
     add_tenant_arguments,
     chosen_tenant,
     confirm,
     database_errors_in_words,
 )
-from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import UnknownTenant
+
+#: The maximum number of persons to list for another database.
+_NAMED = 20
 
 
 class Command(BaseCommand):
@@ -48,6 +50,21 @@ class Command(BaseCommand):
             " and add missing erasures to the journal",
         )
         parser.add_argument(
+            "--apply-from",
+            action="append",
+            default=[],
+            metavar="LABEL",
+            help="with --again: also repeat the erasures of the other database that has this label",
+        )
+        parser.add_argument(
+            "--dismiss-from",
+            action="append",
+            default=[],
+            metavar="LABEL",
+            help="with --again: never repeat here the erasures that the other database with this"
+            " label has recorded so far",
+        )
+        parser.add_argument(
             "--dry-run", action="store_true", help="show what would be erased, but change nothing"
         )
         parser.add_argument(
@@ -64,11 +81,14 @@ class Command(BaseCommand):
         """Erase the person, or with ``--again`` repeat the erasures that a restore has undone."""
         if again == (subject is not None):
             raise CommandError("Pass either a person, such as customer:7, or --again.")
+        apply, dismiss = set(options["apply_from"]), set(options["dismiss_from"])
+        if (apply or dismiss) and not again:
+            raise CommandError("--apply-from and --dismiss-from need --again.")
         try:
             if subject is None:
                 which = "erasures that a restore has undone"
                 with audited("persons.erase", which, dry_run=options["dry_run"]) as action:
-                    action.count = self.again(dry_run=options["dry_run"])
+                    self.again(action, apply, dismiss, dry_run=options["dry_run"])
                 return
             person = Subject.of(subject)
             with chosen_tenant(options):
@@ -102,34 +122,101 @@ class Command(BaseCommand):
         for place, explanation in report.not_reached.items():
             self.stdout.write(f"  {place}: {explanation}")
 
-    def again(self, *, dry_run: bool) -> int:
-        """Repeat the erasures that a restore has undone, and return their number.
+    def again(self, action: Report, apply: set[str], dismiss: set[str], *, dry_run: bool) -> None:
+        """Repeat the erasures that a restore has undone, and add missing ones to the journal.
 
-        Erasures that are missing from the erasure journal are also added to it. At the end, raise
-        ``CommandError`` if data has been stored under an erased person's id since the restore and
-        may belong to somebody else.
+        ``apply`` and ``dismiss`` hold the labels of other databases. One erasure that fails does
+        not stop the others. At the end, raise ``CommandError`` if the operator has more to do.
         """
-        repeated = added = 0
-        in_use = set[str]()
-        for report in erase_again(dry_run=dry_run):
-            self.show(report)
-            repeated += 1
-            if ID_IN_USE in report.not_reached:
-                in_use.add(str(report.subject))
-        recorded = journal.key_ids()
-        for location in locations_of(SubjectKey):
-            with location.entered():
-                missing = journal.unrecorded(location.alias, recorded)
-            added += len(missing)
-            for row in () if dry_run else missing:
-                journal.record(row)
+        entries = journal.entries()
+        _refuse_labels(apply, dismiss, entries)
+        if not entries:
+            self.warn(
+                "The journal is empty or missing. If anybody has ever been erased, check the storage"
+                ' that OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] names, and run this command again.'
+            )
+        own, foreign = restores.undone(entries, apply)
+        problems = [problem for each in own if (problem := self.repeat(each, action, dry_run))]
+        dismissed = [each for each in foreign if each.label in dismiss]
+        for each in () if dry_run else dismissed:
+            restores.dismiss(each)
+        added = self.complete_journal(entries, dry_run=dry_run)
         verb = "would be" if dry_run else "were"
         self.stdout.write(
-            f"{repeated:,} erasures {verb} repeated, and {added:,} {verb} added to the journal."
+            f"{action.count:,} erasures {verb} repeated, and {added:,} {verb} added to the journal."
         )
-        if in_use:
-            raise CommandError(
-                f"These ids are in use again since the restore: {', '.join(sorted(in_use))}. Run"
-                " outbox_erase for each one that still belongs to the erased person."
+        if dismiss:
+            self.stdout.write(f"{len(dismissed):,} erasures of other databases {verb} dismissed.")
+        problems += (
+            _question(label, [each for each in foreign if each.label == label])
+            for label in sorted({each.label for each in foreign} - dismiss)
+        )
+        if problems:
+            raise CommandError("\n".join(problems))
+
+    def repeat(self, undone: restores.Undone, action: Report, dry_run: bool) -> str | None:
+        """Repeat one erasure and print its report. Return what is left to do, if anything."""
+        rows = undone.read()
+        if not rows:
+            return None  # complete_journal() reports the damaged files.
+        try:
+            report = restores.repeat(rows, dry_run=dry_run)
+        except Exception as error:  # Receivers and custom places raise their own errors.
+            reason = error if isinstance(error, EncryptionError) else type(error).__name__
+            return (
+                f"{rows[0].subject} is NOT erased: {reason}\nFix the cause, which outbox_erase"
+                f" {rows[0].subject} --traceback shows, and run this command again."
             )
-        return repeated
+        self.show(report)
+        action.count += 1
+        if ID_IN_USE not in report.not_reached:
+            return None
+        return (
+            f"The id {report.subject} is in use again since the restore. If it still belongs to the"
+            " erased person, run outbox_erase for it."
+        )
+
+    def complete_journal(self, entries: list[journal.Entry], *, dry_run: bool) -> int:
+        """Record the erased keys that have no readable entry, and return their number."""
+        added, damaged = restores.complete_journal(entries, dry_run=dry_run)
+        for entry in damaged:
+            advice = (
+                "The database knows the key, so the entry is written again."
+                if entry.key_id in added
+                else "If it stays unreadable, find out who was erased, run outbox_erase for that"
+                " person, and delete the file."
+            )
+            self.warn(f"{entry.names[0]} in the journal is damaged or cannot be read. {advice}")
+        if missing := len(added - {entry.key_id for entry in damaged}):
+            self.warn(f"The journal had no entry of this database for {missing:,} erased keys.")
+        return len(added)
+
+    def warn(self, text: str) -> None:
+        """Print a warning, which does not make the command fail."""
+        self.stderr.write(f"Warning: {text}", self.style.WARNING)
+
+
+def _refuse_labels(apply: set[str], dismiss: set[str], entries: list[journal.Entry]) -> None:
+    if apply & dismiss:
+        raise CommandError("Pass a label either to --apply-from or to --dismiss-from, not to both.")
+    if unknown := (apply | dismiss) - {entry.label for entry in entries if entry.label}:
+        raise CommandError(
+            f"The journal has no database with the label {min(unknown)!r}. To see the labels, run"
+            " outbox_erase --again --dry-run."
+        )
+
+
+def _question(label: str, foreign: list[restores.Undone]) -> str:
+    """Describe the erasures of another database, and the two ways to decide about them."""
+    persons = [
+        f"{row.subject} of the tenant {row.tenant}" if row.tenant else row.subject
+        for each in foreign[:_NAMED]
+        for row in each.read()[:1]
+    ]
+    more = " and others" if len(foreign) > _NAMED else ""
+    return (
+        f"{len(foreign):,} erasures were NOT repeated, because another database recorded them:"
+        f" {one_line(foreign[0].entries[0].address())}. They are of {one_line(', '.join(persons))}{more}.\n"
+        f"  If this database replaces that one, run: outbox_erase --again --apply-from {label}\n"
+        f"  If that one is a staging or test database, run: outbox_erase --again --dismiss-from {label}"
+    )

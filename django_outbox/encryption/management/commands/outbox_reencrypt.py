@@ -17,8 +17,10 @@ from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.keys.report import Undecryptable, find_unreadable, undecryptable
 from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
+from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import Location
-from django_outbox.encryption.scanning.survey import survey, tables_of
+from django_outbox.encryption.scanning.survey import locations_of, survey, tables_of
+from django_outbox.encryption.subjects.rotation import NewKeys
 
 #: The maximum number of failed rows to list. Further rows are only counted.
 _NAMED = 20
@@ -42,6 +44,12 @@ class Command(BaseCommand):
             help="app.model.field, app.model, app, or a registered source (default: all)",
         )
         parser.add_argument("--index", action="store_true", help="also recompute the blind indexes")
+        parser.add_argument(
+            "--new-keys",
+            action="store_true",
+            help="after a leak: first give a new key to each person whose key is older than the"
+            " primary key of the keyring subjects",
+        )
         parser.add_argument(
             "--dry-run", action="store_true", help="decrypt and count the values, but write nothing"
         )
@@ -78,6 +86,12 @@ class Command(BaseCommand):
             pause=timedelta(seconds=options["pause"]),
         )
         selected = _selected(sources)
+        if options["new_keys"]:
+            selected = [_new_keys(), *selected]
+            self.stdout.write(
+                f"Persons' keys that were created under {conf.keyring(conf.SUBJECTS).primary.kid!r}"
+                " are kept. If that key has leaked too, rotate the keyring subjects again."
+            )
         surveyed = survey(selected, ignore=options["ignore"])
         tasks = [
             (source, location if wanted is None else replace(location, alias=wanted))
@@ -91,7 +105,7 @@ class Command(BaseCommand):
                 " replica, run the command on its primary database."
             )
         failed = _try_primary_key(tasks, rings)
-        problems = [*map(str, surveyed.gaps), *(f"{each} {each.HINT}" for each in failed)]
+        problems = [*map(str, surveyed.gaps), *(f"{each} {each.hint}" for each in failed)]
         if any(each.is_total for each in failed):
             # The primary key may be the wrong key. Stop here, because re-encrypting would move
             # readable values under it.
@@ -143,6 +157,8 @@ class Command(BaseCommand):
         if shows_progress:
             self.stderr.write("\r\x1b[K", ending="")
         verb = "would be re-encrypted" if task.dry_run else "re-encrypted"
+        if isinstance(source, NewKeys):
+            verb = "would be created" if task.dry_run else "created"
         self.stdout.write(
             f"{source.name} ({where}): {result.changed:,} {verb}, {result.left:,} left"
         )
@@ -177,6 +193,26 @@ def _try_primary_key(
                 with location.entered():
                     failed += (f for f in undecryptable(source, location, [kid]) if f.kid == kid)
     return failed
+
+
+def _new_keys() -> NewKeys:
+    """Return the source that gives persons new keys, or refuse if ``subjects`` was not rotated."""
+    try:
+        ring = conf.keyring(conf.SUBJECTS)
+    except EncryptionError as error:
+        raise CommandError(f"--new-keys needs the keyring subjects: {error}") from None
+    source = NewKeys()
+    if len(ring.keys) == 1:
+        for location in locations_of(SubjectKey):
+            with location.entered():
+                if source.has_seen_rotation(location.alias):
+                    return source
+        raise CommandError(
+            f"No person's key is older than {ring.primary.kid!r}, the only key of the keyring"
+            " subjects. Add a new primary key to that keyring first, so that the leaked key does not"
+            " wrap the new keys. Nothing was changed."
+        )
+    return source
 
 
 def _rings() -> list[Keyring]:

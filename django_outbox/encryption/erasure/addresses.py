@@ -1,0 +1,78 @@
+"""Tell a database's own entries in the erasure journal from those of its copies.
+
+Each entry carries the *label* of the database that wrote it, which is a hash of that database's
+address. A database stores the addresses that it has had, and a backup takes them along. A restored
+database therefore recognises the entries of the original, but the original does not recognise the
+entries of a copy.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+from django.db import connections, router
+
+from django_outbox.encryption.models import DatabaseAddress, SubjectKey
+from django_outbox.encryption.scanning.locations import all_rows, has_table
+
+LABEL_LENGTH = 12
+_MAY_ASK = """
+SELECT has_function_privilege(to_regprocedure('pg_catalog.pg_control_system()')::oid, 'EXECUTE')
+"""
+
+
+def current(using: str) -> DatabaseAddress:
+    """Return the address that the database has now, as an unsaved row."""
+    address = _address(connections[using])
+    label = sha256(address.encode(errors="backslashreplace")).hexdigest()[:LABEL_LENGTH]
+    return DatabaseAddress(label=label, address=address)
+
+
+def _address(connection: Any) -> str:
+    settings = connection.settings_dict
+    name, options = str(settings["NAME"]), settings["OPTIONS"]
+    if connection.vendor == "sqlite":
+        return name if connection.is_in_memory_db() else str(Path(name).resolve())
+    # These options can choose the server in place of HOST.
+    keys = ("service", "host", "hostaddr", "unix_socket", "read_default_file")
+    host = settings["HOST"] or next((options[key] for key in keys if options.get(key)), "")
+    port = settings["PORT"] or options.get("port")
+    address = f"{host}:{port}/{name}" if port else f"{host}/{name}"
+    if connection.vendor == "postgresql":
+        # Behind a local proxy or in containers, different servers have the same host name.
+        with connection.cursor() as cursor:
+            cursor.execute(_MAY_ASK)
+            if cursor.fetchone()[0]:
+                cursor.execute("SELECT system_identifier FROM pg_catalog.pg_control_system()")
+                address += f" (cluster {cursor.fetchone()[0]})"
+    return address
+
+
+def _home(using: str) -> str | None:
+    """Return the alias that stores the addresses of database ``using``, or None before migrate."""
+    if not router.allow_migrate_model(using, DatabaseAddress):
+        using = router.db_for_write(DatabaseAddress)
+    return using if has_table(DatabaseAddress, using) else None
+
+
+def remember(using: str) -> DatabaseAddress:
+    """Store the database's current address in the database, and return it."""
+    address, home = current(using), _home(using)
+    if home is not None and not all_rows(DatabaseAddress, home).filter(pk=address.pk).exists():
+        all_rows(DatabaseAddress, home).bulk_create([address], ignore_conflicts=True)
+    return address
+
+
+def remember_after_migrate(*, using: str, **kwargs: Any) -> None:
+    """Store the address after ``migrate``, so that backups have it before the first erasure."""
+    if connections[using].vendor != "mongodb" and has_table(SubjectKey, using):
+        remember(using)
+
+
+def labels(using: str) -> set[str]:
+    """Return the labels of all addresses that the database has had, including the current one."""
+    home = _home(using)
+    stored = [] if home is None else all_rows(DatabaseAddress, home).values_list("pk", flat=True)
+    return {current(using).label, *stored}

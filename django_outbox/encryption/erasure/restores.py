@@ -1,0 +1,197 @@
+"""Find the erasures that a database restore has undone, and repeat them.
+
+An erasure covers a *family* of keys: a person's key and those that have replaced it after a leak.
+A backup may have more or fewer keys of the family than the journal lists.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from django.db import transaction
+from django.utils.translation import gettext, gettext_noop
+
+from django_outbox.encryption.erasure import addresses, clean, destroy, erase, journal
+from django_outbox.encryption.erasure.journal import Entry, in_tenant_if_known
+from django_outbox.encryption.erasure.places import Erasure, Person
+from django_outbox.encryption.exceptions import ErasureRefused
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.scanning.locations import has_table, is_configured
+from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.subjects import Subject, has_uuid
+from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.keys import family_of, in_chunks, key_rows, keys_alias
+
+#: The name in ``Erasure.not_reached`` for data that was stored under the id of an erased person
+#: after a restore, and that may belong to somebody else.
+ID_IN_USE = gettext_noop("id in use again")
+
+
+@dataclass(slots=True, eq=False)
+class Undone:
+    """An erasure that the journal records, but that is not in effect in the database."""
+
+    #: The journal's entries for one family of keys.
+    entries: list[Entry]
+    #: The keys of that family in the database. There are none if the backup is from before the
+    #: person was first stored.
+    stored: list[SubjectKey]
+
+    @property
+    def label(self) -> str:
+        """The label of the database that recorded the erasure."""
+        return self.entries[0].label
+
+    @property
+    def is_living(self) -> bool:
+        """Whether the person's key is back, because the backup is from before the erasure."""
+        return any(row.wrapped for row in self.stored)
+
+    def read(self) -> list[SubjectKey]:
+        """Return the keys to erase, or an empty list if nothing says whose keys they are.
+
+        If the files are damaged, their names and the database's rows are enough.
+        """
+        recorded = {row.id: row for entry in self.entries if (row := entry.read())}
+        return list(recorded.values()) or [row for row in self.stored if row.wrapped]
+
+
+def undone(entries: list[Entry], also: Collection[str] = ()) -> tuple[list[Undone], list[Undone]]:
+    """Return the erasures that are not in effect: the database's own, and those of other databases.
+
+    The labels in ``also`` count as the database's own. Dismissed erasures are left out.
+    """
+    by_tenant = defaultdict[str, list[Entry]](list)
+    for entry in entries:
+        by_tenant[entry.tenant].append(entry)
+    own, foreign = list[Undone](), list[Undone]()
+    for tenant, listed in by_tenant.items():
+        with in_tenant_if_known(tenant):
+            using = keys_alias()
+            if not (is_configured(using) and has_table(SubjectKey, using)):
+                continue
+            labels, stored = addresses.labels(using), _families(listed, using)
+        trusted = {*labels, *also}
+        ours = {family_of(entry.key_id) for entry in listed if entry.is_of(trusted)}
+        groups = defaultdict[tuple[str, str], list[Entry]](list)
+        for entry in listed:
+            family = family_of(entry.key_id)
+            if entry.is_of(trusted):
+                groups[family, ""].append(entry)
+            elif family not in ours and not entry.dismissed_by & labels:
+                groups[family, entry.label].append(entry)
+        for (family, other), group in groups.items():
+            found = Undone(group, stored[family])
+            if found.is_living or {e.key_id for e in group} - {row.id for row in found.stored}:
+                (foreign if other else own).append(found)
+    # Living keys come first. Otherwise a person's earlier key would look like a new use of their id.
+    return sorted(own, key=lambda each: not each.is_living), foreign
+
+
+def _families(entries: Iterable[Entry], using: str) -> dict[str, list[SubjectKey]]:
+    rows: dict[str, SubjectKey] = {}
+    for part in in_chunks({entry.key_id for entry in entries}):
+        rows |= key_rows(using).in_bulk(part)
+    for part in in_chunks({row.digest for row in rows.values()}):
+        rows |= {row.id: row for row in key_rows(using).filter(digest__in=part)}
+    families = defaultdict[str, list[SubjectKey]](list)
+    for row in rows.values():
+        families[family_of(row.id)].append(row)
+    return families
+
+
+def dismiss(erasure: Undone) -> None:
+    """Record in the journal that another database's erasure does not apply to this database."""
+    with in_tenant_if_known(erasure.entries[0].tenant):
+        database = addresses.remember(keys_alias())
+    for entry in erasure.entries:
+        entry.dismiss(database)
+
+
+def has_restored_data(erasure: Undone) -> bool:
+    """Return whether repeating the erasure would find data of the person."""
+    recorded = erasure.read()
+    if not recorded:
+        return False
+    try:
+        report = repeat(recorded, dry_run=True)
+    except ErasureRefused:
+        return True
+    return report.had_key or bool(report.erased) or ID_IN_USE in report.not_reached
+
+
+def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
+    """Erase the family of these keys, which the journal or a fixture has as erased."""
+    subject, tenant = Subject.of(recorded[0].subject), recorded[0].tenant
+    report = Erasure(subject, dry_run, is_journalled=True)
+    with in_tenant_if_known(tenant), transaction.atomic(using=(using := keys_alias())):
+        rows = subject_keys.rows_of(subject.digest(tenant), using, lock=True)
+        others = [row for row in rows if family_of(row.id) != family_of(recorded[0].id)]
+        family = {row.id: row for row in rows if row not in others}
+        family = key_rows(using).in_bulk([row.id for row in recorded]) | family
+        start = min(row.generation for row in family.values() or recorded)
+        is_current = all(row.generation < start for row in others)
+        report.had_key = any(row.wrapped for row in family.values())
+        key_ids = frozenset([*family, *(row.id for row in recorded)])
+        clean(Person(subject, tenant, using, key_ids, is_current, is_erased=True), report)
+        if not dry_run:
+            is_news = report.had_key or not family
+            for row in recorded:
+                if row.id not in family:
+                    _insert(row, others, start, using)
+                _take_over(family.setdefault(row.id, row), row)
+            ordered = sorted(family.values(), key=lambda row: row.generation)
+            destroy(ordered, using, announce=is_current and is_news)
+        # A key from begin_anew() has a higher generation, so this one was created after the restore.
+        if any(row.wrapped and row.generation <= start for row in others):
+            if has_uuid(subject) and tenant == subject_keys.active_tenant():
+                return erase(subject, dry_run=dry_run)
+            report.not_reached[ID_IN_USE] = gettext(
+                "Data was stored under this id after the restore. A restore also resets sequences,"
+                " so the data may belong to another person. If it is the same person, erase them"
+                " again."
+            )
+    return report
+
+
+def _insert(row: SubjectKey, others: list[SubjectKey], start: int, using: str) -> None:
+    """Insert an erased key that the database lacks. ``start`` is its family's first generation.
+
+    If another key has its place, or it would hide a later family, it is stored under a digest by
+    which no person is looked up. It then only tells that its values are erased.
+    """
+    is_taken = key_rows(using).filter(digest=row.digest, generation=row.generation).exists()
+    if is_taken or any(start <= other.generation <= row.generation for other in others):
+        row.digest = row.id
+    row.save(using=using, force_insert=True)
+
+
+def _take_over(stored: SubjectKey, recorded: SubjectKey) -> None:
+    stored.erased_at = recorded.erased_at or stored.erased_at
+    stored.wrapped_by = subject_keys.joint_wrappers(stored, recorded)
+
+
+def complete_journal(entries: list[Entry], *, dry_run: bool) -> tuple[set[str], list[Entry]]:
+    """Record each erased key for which its database has no readable entry in the journal.
+
+    Return the ids of those keys, and the damaged entries that no readable one makes up for.
+    """
+    is_readable: dict[str, bool] = {}
+    added, damaged = set[str](), dict[str, Entry]()
+    for location in locations_of(SubjectKey):
+        with location.entered():
+            own = journal.own(entries, location.alias)
+            for entry in own:
+                if entry.names[0] not in is_readable:
+                    is_readable[entry.names[0]] = entry.read() is not None
+            readable = {entry.key_id: entry for entry in own if is_readable[entry.names[0]]}
+            damaged |= {entry.key_id: entry for entry in own if entry.key_id not in readable}
+            missing = journal.unrecorded(location.alias, readable.values())
+            added.update(row.id for row in missing)
+            if not dry_run:
+                database = addresses.remember(location.alias)
+                for row in missing:
+                    journal.record(row, database)
+    return added, list(damaged.values())

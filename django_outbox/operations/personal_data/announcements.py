@@ -1,0 +1,89 @@
+"""The events that tell other services about ``erase()`` and ``begin_anew()``."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+from uuid import UUID
+
+from django.conf import settings
+
+from django_outbox.conf import outbox_settings, settings_problems
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.encryption import erasure
+from django_outbox.encryption.subjects import Subject
+from django_outbox.event_types.registry import event_type, latest_version
+from django_outbox.producer import enqueue
+
+logger = logging.getLogger("django_outbox.encryption")
+
+_SCHEMA = {
+    "type": "object",
+    "properties": {"kind": {"type": "string"}, "id": {"type": "string"}},
+    "required": ["kind", "id"],
+}
+
+
+class SubjectErasedEvent:
+    """A person was erased. Erase what you hold about them."""
+
+    schema = _SCHEMA
+
+
+class SubjectBeganAnewEvent:
+    """An erased person has come back. You may store new data about them."""
+
+    schema = _SCHEMA
+
+
+def install() -> None:
+    """Register the event types, and connect to the signals of erasure."""
+    # Parsing caches the settings, which a project without the events may still want to replace.
+    given = getattr(settings, "OUTBOX", None)
+    names = {"ERASURE_TOPIC", "BEGIN_ANEW_TOPIC"}
+    if isinstance(given, Mapping) and names & given.keys() and not settings_problems():
+        _declare(outbox_settings().erasure_topic, SubjectErasedEvent)
+        _declare(outbox_settings().begin_anew_topic, SubjectBeganAnewEvent)
+    erasure.subject_erased.connect(send_erasure_event, dispatch_uid=__name__)
+    erasure.subject_began_anew.connect(send_begin_anew_event, dispatch_uid=__name__)
+
+
+def _declare(topic: str, cls: type) -> None:
+    if topic and latest_version(topic) is None:
+        event_type(topic)(cls)
+
+
+def send_erasure_event(subject: Subject, key_id: str, **kwargs: Any) -> None:
+    """Enqueue an event on ``OUTBOX["ERASURE_TOPIC"]``, if it is set (``subject_erased`` receiver)."""
+    if topic := outbox_settings().erasure_topic:
+        # Derive the message id from the key id, so that consumers skip the event as a duplicate if
+        # the erasure is repeated after a restore.
+        _send(topic, SubjectErasedEvent, subject, UUID(key_id, version=4))
+
+
+def send_begin_anew_event(subject: Subject, **kwargs: Any) -> None:
+    """Enqueue an event on ``OUTBOX["BEGIN_ANEW_TOPIC"]`` (``subject_began_anew`` receiver)."""
+    if topic := outbox_settings().begin_anew_topic:
+        _send(topic, SubjectBeganAnewEvent, subject, None)
+    elif outbox_settings().erasure_topic:
+        logger.warning(
+            "An erased %s has come back, but other services still treat them as erased. Set"
+            ' OUTBOX["BEGIN_ANEW_TOPIC"] to tell them.',
+            subject.kind,
+            extra={"event": "begin_anew_not_announced"},
+        )
+
+
+def _send(topic: str, cls: type, subject: Subject, message_id: UUID | None) -> None:
+    _declare(topic, cls)
+    # An erasure that overtook the person's return, or the other way round, would reverse the result.
+    is_ordered = bool(outbox_settings().begin_anew_topic)
+    with database_for(outbox_alias()).atomic():
+        enqueue(
+            topic,
+            {"kind": subject.kind, "id": subject.id},
+            aggregate=("erasure", subject.digest(None)) if is_ordered else None,
+            message_id=message_id,
+            on_conflict="ignore",
+        )
