@@ -59,6 +59,8 @@ _KAFKA_TOPIC: Final = re.compile(r"[A-Za-z0-9._-]{1,249}\Z")
 _LONGEST_SUFFIX: Final = len(".retry.86400s")
 #: librdkafka's default time after which the brokers consider a silent consumer dead.
 _SESSION_MS: Final = 45_000
+#: The seconds that a consumer may need to find its group's coordinator and to be assigned partitions.
+_JOIN_MARGIN: Final = 10.0
 #: The largest max.poll.interval.ms that librdkafka accepts.
 _DAY_MS: Final = 86_400_000
 #: Advice for errors that occur when a broker is reachable but the handshake fails. An operator
@@ -131,6 +133,14 @@ class KafkaOptions:
         if self.uses_consumer_protocol:  # the brokers assign the partitions
             del config["partition.assignment.strategy"]
         return config
+
+    @property
+    def join_timeout(self) -> float:
+        """The seconds after which a consumer that has not joined its group reports an outage.
+
+        A rebalance waits for one session timeout if a member of the group was killed.
+        """
+        return 2 * int(self.config.get("session.timeout.ms", _SESSION_MS)) / 1000 + _JOIN_MARGIN
 
     @property
     def uses_consumer_protocol(self) -> bool:

@@ -111,7 +111,8 @@ class KafkaSource(Source):
         self._polled: deque[Delivery] = deque()
         """The records that were polled but not yet returned by ``fetch()``."""
         self._polled_at = 0.0
-        self._has_joined = False
+        self._joining_since: float | None = None
+        """When this process began to wait for the group to assign partitions, or None if it has."""
         self._has_received = False
         self._brokers = _Brokers.UP
         self._last_error = ""
@@ -124,8 +125,8 @@ class KafkaSource(Source):
         """Return up to ``limit`` records, waiting up to ``timeout`` seconds for the first.
 
         If the source has not joined its consumer group, it joins first. Raise ``SourceUnavailable``
-        if Kafka is down, or ``SourceMisconfigured`` if a topic or a permission is missing at the
-        start.
+        if Kafka is down or joining takes too long, or ``SourceMisconfigured`` if a topic or a
+        permission is missing at the start.
         """
         if error := self._unreported:
             self._unreported = None
@@ -144,8 +145,27 @@ class KafkaSource(Source):
         except KafkaException as failure:
             self._disconnect()
             raise self._outage(error_name(failure)) from None
+        self._require_membership(client)
         self._has_received |= bool(self._polled)
         return [self._incoming(each) for each in self._take(limit)]
+
+    def _require_membership(self, client: KafkaClient) -> None:
+        """Raise ``SourceUnavailable`` if joining the group is overdue. The client keeps trying."""
+        since, timeout = self._joining_since, self._options.join_timeout
+        if since is None or monotonic() - since <= timeout:
+            return
+        if self._options.uses_consumer_protocol:
+            # This protocol does not announce an empty assignment, and no member can delay a join.
+            # If the coordinator answers, the group therefore has more members than partitions.
+            with suppress(KafkaException):
+                client.committed([TopicPartition(self._queue.entrance, 0)], _PROBE_TIMEOUT)
+                self._joining_since = None
+                return
+        raise SourceUnavailable(
+            f"Kafka at {self._options.address}: could not join the consumer group"
+            f" {self._queue.name!r} within {timeout:g} s. Check that the group's coordinator is"
+            " available, and that no other member is stuck in a handler."
+        )
 
     def _connect(self) -> KafkaClient:
         config = {**self._config, "error_cb": self._on_error}
@@ -161,11 +181,12 @@ class KafkaSource(Source):
         if missing and not self._has_received:
             raise self._misconfigured(f"no topic {', '.join(missing)}")
         self._brokers, self._last_error = _Brokers.UP, ""
+        self._joining_since = monotonic()
         client.subscribe(
             list(self._queue.topics),
             on_assign=self._on_assign,
             on_revoke=self._on_revoke,
-            on_lost=self._on_revoke,
+            on_lost=self._on_lost,
         )
         return client
 
@@ -260,8 +281,12 @@ class KafkaSource(Source):
         return not item.handle.partition.is_ours
 
     def is_connected(self) -> bool:
-        """Return whether a Kafka client is open, with no unresolved connection error."""
-        return self._client is not None and self._brokers is _Brokers.UP
+        """Return whether this process is in its group, with no unresolved connection error."""
+        return self._has_joined and self._brokers is _Brokers.UP
+
+    @property
+    def _has_joined(self) -> bool:
+        return self._client is not None and self._joining_since is None
 
     def is_drained(self) -> bool:
         """Return whether there is nothing left to fetch.
@@ -367,7 +392,6 @@ class KafkaSource(Source):
         client, self._client = self._client, None
         self._forget(self._partitions.values())
         self._polled.clear()
-        self._has_joined = False
         if client is not None:
             client.close()
 
@@ -435,13 +459,20 @@ class KafkaSource(Source):
         # A reassigned partition stays paused if it was paused when this client last owned it.
         with suppress(KafkaException):
             client.resume(list(partitions))
-        self._has_joined = True
+        self._joining_since = None
         self._log_assignment()
 
     def _on_revoke(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
         keys = [(each.topic, each.partition) for each in partitions]
         self._forget([self._partitions[key] for key in keys if key in self._partitions])
+        # Only the classic protocol follows every revocation with an assignment, even an empty one.
+        if not self._partitions and not self._options.uses_consumer_protocol:
+            self._joining_since = monotonic()
         self._log_assignment()
+
+    def _on_lost(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
+        self._on_revoke(client, partitions)
+        self._joining_since = monotonic()
 
     def _forget(self, partitions: Iterable[AssignedPartition]) -> None:
         """Forget revoked partitions. Their unsettled records are redelivered to the next owner."""
