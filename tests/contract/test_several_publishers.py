@@ -242,3 +242,32 @@ def test_a_running_relay_forwards(brokers):
         finally:
             stop.set()
     assert to("b").done().count() == 1
+
+
+class Direct(Broker):
+    """Is called while the message is published, like the database and webhook publishers."""
+
+    creates_deliveries = True
+
+
+@pytest.mark.parametrize("outcome", [Outcome.FAILED, Outcome.BROKER_DOWN])
+@pytest.mark.parametrize("route", [["a", "direct"], ["database", "direct"], ["direct", "database"]])
+def test_a_message_is_not_confirmed_if_any_publisher_fails(outbox_settings, route, outcome):
+    publishers = {
+        "a": {"BACKEND": f"{__name__}.Broker"},
+        "direct": {"BACKEND": f"{__name__}.Direct"},
+        "database": {"BACKEND": DATABASE_PUBLISHER, "WITHOUT_CONSUMER": "confirm"},
+    }
+    outbox_settings(PUBLISHERS=publishers, ROUTES=[("#", {"publisher": route})])
+    direct = publisher_for("direct")
+    direct.answers[1] = {"outcome": outcome}
+    with transaction.atomic():
+        row = enqueue("order.placed", {"n": 1})
+    Relay().drain()
+    row.refresh_from_db()
+    assert (row.status, direct.confirmed) == ("pending", [])
+    direct.answers.clear()
+    Outbox().make_due()
+    Relay().drain()
+    row.refresh_from_db()
+    assert (row.status, direct.confirmed) == ("published", [1])
