@@ -9,11 +9,10 @@ from typing import Any
 from django.core import checks
 from django.core.checks import CheckMessage
 from django.db import Error as DatabaseError
-from django.db import connections
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings
 from django_outbox.consumers.registry import registry_problems
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import (
     delivering_publishers,
     has_deliveries,
@@ -31,11 +30,12 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
     publisher is one of a route's several publishers.
     """
     settings, alias = outbox_settings(), outbox_alias()
-    is_mongodb = alias in connections.settings and connections[alias].vendor == "mongodb"
+    is_mongodb = is_on_mongodb()
     delivering = set(delivering_publishers(settings)) if is_mongodb else set()
     for route in settings.routes.routes:
         if is_mongodb and (route.other_publishers or route.publisher in delivering):
             yield deliveries_on_mongodb(route.pattern, alias)
+            continue
         for name in route.publishers if route.other_publishers else ():
             if settings.publishers[name].backend == LOCAL_PUBLISHER:
                 yield local_among_several(route.pattern, name)

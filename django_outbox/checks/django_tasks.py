@@ -9,6 +9,7 @@ from django.conf import settings as django_settings
 from django.core import checks
 
 from django_outbox.conf import TASK_BACKEND, outbox_settings, task_backends
+from django_outbox.databases import is_on_mongodb
 from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, covers, fitting_topic, overlap
 
 _NEVER: Final = (".CeleryPublisher", ".WebhookPublisher")
@@ -31,6 +32,7 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     tasks: Any = getattr(django_settings, "TASKS", {})
     # A backend with an empty list accepts every queue, of which only the default one is known.
     queues = {str(name) for alias in backends for name in tasks[alias].get("QUEUES") or ["default"]}
+    without_broker = "LocalPublisher" if is_on_mongodb() else "DatabasePublisher"
     for queue in sorted(queues):
         pattern = f"{fitting_topic(DJANGO_TASKS, queue)}.#"
         matching = [route for route in routes if overlap(route.pattern, pattern)]
@@ -44,7 +46,7 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
                 yield incomplete_set_up(
                     f"The tasks of the queue {queue!r} go to the publisher {route.target!r}, and"
                     " nothing in this project receives them from there.",
-                    f"Route '{DJANGO_TASKS}.#' to a DatabasePublisher, or define a RabbitMQ or Kafka queue"
+                    f"Route '{DJANGO_TASKS}.#' to a {without_broker}, or define a RabbitMQ or Kafka queue"
                     " with 'CONSUMERS': ['django-tasks'].",
                 )
             if covers([route.pattern], pattern):

@@ -25,7 +25,7 @@ from django_outbox.conf import (
     task_options,
 )
 from django_outbox.consumers.registry import all_consumers, registry_problems
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.databases.capturing import log_class
 from django_outbox.deliveries.destinations import delivering_publishers
 from django_outbox.encryption.conf import DEFAULT, INDEX, encryption_settings
@@ -460,11 +460,12 @@ def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
     name = backend.rsplit(".", 1)[1]
+    without_broker = "local" if is_on_mongodb() else "database"
     return checks.Warning(
         f"OUTBOX['PUBLISHERS'][{alias!r}] is a {name}, so messages are marked as published "
         "but are not delivered.",
-        hint="This publisher is for development and tests. Use the database, RabbitMQ, Kafka or "
-        "Celery publisher.",
+        hint=f"This publisher is for development and tests. Use the {without_broker}, RabbitMQ, "
+        "Kafka or Celery publisher.",
         id="django_outbox.W003",
     )
 

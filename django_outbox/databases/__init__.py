@@ -26,7 +26,15 @@ _VENDORS = {
 #: The supported values of ``connection.vendor``.
 KNOWN_VENDORS = tuple(_VENDORS)
 
-__all__ = ["KNOWN_VENDORS", "Database", "alias_for", "database_for", "outbox_alias", "serving"]
+__all__ = [
+    "KNOWN_VENDORS",
+    "Database",
+    "alias_for",
+    "database_for",
+    "is_on_mongodb",
+    "outbox_alias",
+    "serving",
+]
 
 #: Set by ``serving``: the alias that the routers give for the outbox, and the alias that replaces it.
 _replaced: ContextVar[tuple[str, str] | None] = ContextVar("django_outbox_alias", default=None)
@@ -117,3 +125,9 @@ def _make(vendor: str, alias: str) -> Database:
     module, name = _VENDORS[vendor]
     made: Database = getattr(import_module(module), name)(alias)
     return made
+
+
+def is_on_mongodb() -> bool:
+    """Return whether the outbox is in MongoDB, which lacks some features. This does not connect."""
+    alias = outbox_alias()
+    return alias in connections.settings and connections[alias].vendor == "mongodb"

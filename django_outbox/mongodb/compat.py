@@ -33,6 +33,7 @@ class Method(Enum):
     # sessions.py: the options of transactions, and failed commits.
     START_TRANSACTION = DatabaseWrapper, "start_transaction_mongo", ()
     COMMIT = DatabaseWrapper, "commit_mongo", ()
+    VALIDATE_NO_ATOMIC_BLOCK = DatabaseWrapper, "validate_no_atomic_block", ()
     # packed_messages.py: the options of our collections, and ``flush``.
     GET_COLLECTION = DatabaseWrapper, "get_collection", ("name", "kwargs")
     MIGRATABLE_MODELS = DatabaseIntrospection, "get_migratable_models", ()

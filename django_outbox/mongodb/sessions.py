@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from time import monotonic
 from typing import Any
 
@@ -29,6 +30,9 @@ _COMMIT_ATTEMPTS = 3
 _COMMIT_SECONDS = 10.0
 #: The read concerns that MongoDB accepts in a transaction. None is the server's default.
 _TRANSACTION_READ_CONCERNS = (None, "local", "majority", "snapshot")
+
+_committing: ContextVar[Any] = ContextVar("django_outbox_mongodb_committing", default=None)
+"""The connection whose transaction is being committed, or None."""
 
 
 @contextmanager
@@ -61,6 +65,8 @@ def install() -> None:
     """Patch django-mongodb-backend to make transactions durable and to handle failed commits."""
     compat.wrap(compat.Method.START_TRANSACTION, _start_transaction)
     compat.wrap(compat.Method.COMMIT, _commit)
+    compat.wrap(compat.Method.COMMIT, _commit_in_any_block)
+    compat.wrap(compat.Method.VALIDATE_NO_ATOMIC_BLOCK, _validate_unless_committing)
 
 
 def durable_write_concern(connection: Any) -> WriteConcern:
@@ -125,3 +131,21 @@ def _commit(connection: Any, commit: Callable[[Any], None]) -> None:
             compat.discard_session(connection)
             raise
         return
+
+
+def _commit_in_any_block(connection: Any, commit: Callable[[Any], None]) -> None:
+    """Commit and run the ``on_commit()`` callbacks, even inside Django's own ``atomic()``.
+
+    That block is no transaction on MongoDB, but Django opens it in the admin, in ``get_or_create()``
+    and in ``delete()``. The backend would commit, and then raise instead of running the callbacks.
+    """
+    token = _committing.set(connection)
+    try:
+        commit(connection)
+    finally:
+        _committing.reset(token)
+
+
+def _validate_unless_committing(connection: Any, validate: Callable[[Any], None]) -> None:
+    if _committing.get() is not connection:
+        validate(connection)

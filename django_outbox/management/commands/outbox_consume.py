@@ -15,7 +15,7 @@ from django.db import connections
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import database_for, is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import (
     DATABASE_PUBLISHER,
     database_publishers,
@@ -202,6 +202,11 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
     except ImproperlyConfiguredOutbox as error:
         if queues or publisher:
             raise
+        if is_on_mongodb():
+            raise CommandError(
+                "On MongoDB, consumers run without a broker in outbox_relay, through the local"
+                f" publisher. To receive from a broker, pass --queue. {error}"
+            ) from error
         raise CommandError(
             f"To run consumers without a broker, add a publisher with the backend {DATABASE_PUBLISHER!r} to"
             f" OUTBOX['PUBLISHERS']. To receive from a broker, pass --queue. {error}"

@@ -13,6 +13,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Report
 from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.databases import is_on_mongodb
 from django_outbox.deliveries.destinations import has_deliveries, stored_consumers
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import PauseRefused
@@ -161,6 +162,11 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
                 "'%(name)s' cannot be paused alone, because it runs inside the relay, and the messages of"
                 " '%(pattern)s' also go to %(others)s. Pause the topic instead, or use the database transport."
             )
+            if is_on_mongodb():
+                text = _(
+                    "'%(name)s' cannot be paused alone, because it runs inside the relay, and the messages"
+                    " of '%(pattern)s' also go to %(others)s. Pause the topic instead."
+                )
             words = {"name": consumer.name, "pattern": pattern, "others": _listed(others)}
             raise PauseRefused("shared_topic", text % words)
         held.append(pattern)

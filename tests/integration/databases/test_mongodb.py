@@ -6,11 +6,16 @@ from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
+import django
 import pytest
-from django.core.management import call_command
+from django.core.mail import send_mail
+from django.core.management import CommandError, call_command
 from django.db import DatabaseError, connection, transaction
 
 from django_outbox import Message, enqueue
+from django_outbox.checks.deliveries import check_routes
+from django_outbox.checks.django_tasks import check_task_routes
+from django_outbox.checks.settings import forgetful_publisher
 from django_outbox.consumers import Processed, once_outside, process_once
 from django_outbox.consumers.delivery import deliver
 from django_outbox.consumers.policy import Ack, Postpone
@@ -237,3 +242,60 @@ def test_a_server_that_is_away_is_an_outage(database: Database) -> None:
             database.claim(LIMITS, "host:1")
         assert is_disconnect(raised.value)
         assert is_transient(raised.value)
+
+
+def test_a_transaction_commits_and_runs_its_callbacks_inside_djangos_atomic(database):
+    called = []
+    with transaction.atomic():
+        with database.atomic():
+            enqueue("invoice.issued", {})
+            transaction.on_commit(lambda: called.append(OutboxMessage.objects.count()))
+        assert called == [1]
+        with pytest.raises(transaction.TransactionManagementError):
+            transaction.commit()
+
+
+def test_mail_is_stored_inside_djangos_atomic(database, settings):
+    backend = "django_outbox.mail.EmailBackend"
+    if django.VERSION < (6, 1):
+        settings.EMAIL_BACKEND = backend
+    else:
+        real = {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}
+        settings.MAILERS = {
+            "default": {"BACKEND": backend, "OPTIONS": {"using": "real"}},
+            "real": real,
+        }
+    with transaction.atomic():
+        assert send_mail("Welcome", "Hello!", "shop@example.com", ["ada@example.com"]) == 1
+    assert OutboxMessage.objects.count() == 1
+
+
+@pytest.mark.skipif(django.VERSION < (6, 0), reason="Django has no tasks")
+def test_a_task_is_stored_inside_djangos_atomic(database, settings):
+    settings.TASKS = {
+        "default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "QUEUES": []}
+    }
+    from tests.integration.django_tasks.tasks import book
+
+    with transaction.atomic():
+        book.enqueue("cash")
+    assert OutboxMessage.objects.count() == 1
+
+
+def test_no_hint_recommends_the_database_transport(database, settings, outbox_settings):
+    settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
+    outbox_settings(
+        PUBLISHERS={"default": {"BACKEND": "django_outbox.publishers.celery.CeleryPublisher"}}
+    )
+    [task_route] = check_task_routes()
+    assert "DatabasePublisher" not in task_route.hint
+    assert "database" not in forgetful_publisher("default", "console.ConsolePublisher").hint
+    local = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
+    outbox_settings(
+        PUBLISHERS={"default": local, "b": local}, ROUTES=[("#", {"publisher": ["default", "b"]})]
+    )
+    assert [each.id for each in check_routes()] == ["django_outbox.E115"]
+    outbox_settings(ROUTES=[("#", {})])
+    with pytest.raises(CommandError, match="MongoDB") as refused:
+        call_command("outbox_consume", "--once")
+    assert "DatabasePublisher" not in str(refused.value)

@@ -446,6 +446,18 @@ def test_a_broadcast_to_nobody_is_over(rabbitmq: Broker, app_on: Callable[..., A
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+def test_calls_are_stored_inside_djangos_atomic_on_mongodb(app_on, database, outbox_settings):
+    add = app_on().tasks["calls.add"]
+    with transaction.atomic():
+        with database.atomic():
+            add.delay(1, 2)
+        outbox_settings(CELERY={"OUTSIDE_TRANSACTION": "enqueue"})
+        add.delay(3, 4)
+        add.delay_on_commit(5, 6)
+    assert len(calls_in_table()) == 3
+
+
 def test_outside_of_a_transaction_a_setting_chooses(
     app_on: Callable[..., Any], outbox_settings: Callable[..., None]
 ) -> None:
