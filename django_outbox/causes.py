@@ -34,6 +34,8 @@ class Cause(StrEnum):
     """RabbitMQ refused the message, usually because a queue is full."""
     UNCONFIRMED = auto()
     """The broker did not confirm the message in time."""
+    PARTITION_DOWN = auto()
+    """The message's Kafka partition is unavailable, although the cluster answers."""
     TOO_LARGE = auto()
     """The message exceeds a size limit of the broker."""
     ABANDONED = auto()

@@ -11,6 +11,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from enum import StrEnum, auto
 from time import monotonic, sleep
 from typing import Any, ClassVar, Final
 from zlib import crc32
@@ -39,6 +40,18 @@ class Requirement:
     """How to fix the problem. This is empty if there is nothing to fix."""
     is_verified: bool = True
     """False if it could not be found out whether the requirement is met."""
+
+
+class ConnectorState(StrEnum):
+    """What the database server knows about the Debezium connector."""
+
+    ATTACHED = auto()
+    BEHIND = auto()
+    """It is attached, but the server has to keep more than ``max_wal_size`` of log for it."""
+    STOPPED = auto()
+    NO_SLOT = auto()
+    """Its replication slot is missing or lost."""
+    UNKNOWN = auto()
 
 
 def connector_name(alias: str) -> str:
@@ -103,6 +116,10 @@ class Log(ABC):
         ``wait`` is the maximum number of seconds to wait for the connector to make progress.
         """
 
+    @abstractmethod
+    def connector_state(self) -> ConnectorState:
+        """Return whether a connector is reading the log, without waiting for it to make progress."""
+
     def _setting(self, name: str) -> str:
         return str(self.connection.settings_dict[name] or "")
 
@@ -131,6 +148,7 @@ SELECT active, wal_status, confirmed_flush_lsn::text, pg_current_wal_lsn()::text
     pg_size_pretty(pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn))
 FROM pg_replication_slots WHERE slot_name = %s
 """
+_SLOT_STATE = "SELECT active, wal_status FROM pg_replication_slots WHERE slot_name = %s"
 _READ_PAST = (
     "SELECT confirmed_flush_lsn > %s::pg_lsn FROM pg_replication_slots WHERE slot_name = %s"
 )
@@ -186,6 +204,17 @@ class WriteAheadLog(Log):
         yield slot
         if not slot.remedy:
             yield self._progress(wait)
+
+    def connector_state(self) -> ConnectorState:
+        """Return the state of the connector's replication slot. This needs no privilege."""
+        found = self._ask(_SLOT_STATE, self.name)
+        is_active, status = found[0] if found else (False, "lost")
+        if status == "lost":
+            return ConnectorState.NO_SLOT
+        if not is_active:
+            return ConnectorState.STOPPED
+        is_behind = status in ("extended", "unreserved")
+        return ConnectorState.BEHIND if is_behind else ConnectorState.ATTACHED
 
     @property
     def _schema(self) -> str:
@@ -299,6 +328,13 @@ _RIGHTS = """
 SELECT count(DISTINCT privilege_type) FROM information_schema.user_privileges
 WHERE grantee LIKE %s AND privilege_type IN ('REPLICATION SLAVE', 'REPLICATION CLIENT', 'BINLOG MONITOR')
 """
+# Without the PROCESS privilege, a user sees only their own connections.
+_HAS_NO_READER = """
+SELECT EXISTS (
+    SELECT 1 FROM information_schema.user_privileges
+    WHERE privilege_type = 'PROCESS' AND REPLACE(grantee, '''', '') = CURRENT_USER()
+) AND NOT EXISTS (SELECT 1 FROM information_schema.processlist WHERE command LIKE %s)
+"""
 
 
 class BinaryLog(Log):
@@ -349,6 +385,20 @@ class BinaryLog(Log):
             "This database does not record how far the connector has read. Monitor the connector itself.",
             is_verified=False,
         )
+
+    def connector_state(self) -> ConnectorState:
+        """Return ``STOPPED`` if it is certain that nothing reads the binary log, or else ``UNKNOWN``.
+
+        A client that reads the log may be a replica rather than the connector.
+        """
+        [(has_no_reader,)] = self._ask(_HAS_NO_READER, "Binlog Dump%")
+        return ConnectorState.STOPPED if has_no_reader else ConnectorState.UNKNOWN
+
+
+def connector_state(alias: str) -> ConnectorState | None:
+    """Return the state of this database's connector, or None if Debezium cannot read the database."""
+    log = _LOGS.get(connections[alias].vendor)
+    return log(alias).connector_state() if log else None
 
 
 _LOGS: Final[Mapping[str, type[Log]]] = {"postgresql": WriteAheadLog, "mysql": BinaryLog}

@@ -123,7 +123,7 @@ def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
         outcome = Outcome.REJECTED
     elif error in PARTITION_DOWN and not is_down:
         reason = f"its Kafka partition is unavailable: {in_words(error)}"
-        return Receipt(message_id, Outcome.POSTPONED, reason)
+        return Receipt(message_id, Outcome.POSTPONED, reason, Cause.PARTITION_DOWN)
     elif error in BROKER_DOWN or error in PARTITION_DOWN:
         outcome = Outcome.BROKER_DOWN
     elif error in _STALE_PRODUCER:

@@ -41,6 +41,10 @@ _ADVICE: dict[str, Promise] = {
         "The broker did not confirm the message in time. Check the broker's disk and memory alarms and"
         " its load, then requeue the message."
     ),
+    Cause.PARTITION_DOWN: _(
+        "The message's Kafka partition is unavailable. Check the partition's leader and replicas, and wait."
+        " No attempts are counted, and the messages are sent in order when the partition is back."
+    ),
     Cause.TOO_LARGE: _(
         "The message exceeds the broker's size limit. Raise the limit, or discard the message."
     ),

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.operations.diagnoses import consuming, pauses, publishing
+from django_outbox.operations.diagnoses import consuming, debezium, pauses, publishing
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.stats import Stats
@@ -24,6 +24,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.no_relay,
     publishing.relay_too_old,
     pauses.pause_ignored,
+    debezium.connector,
     publishing.broker_down,
     publishing.broker_unreachable,
     consuming.no_consumer,

@@ -221,6 +221,8 @@ def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     advice, button = "", _of_state(MessageState.READY, _("View the waiting messages"))
     if stats.oldest_blocked_by is not None:
         advice = _("It waits behind a message that failed. Requeue or discard that message.")
+        if stats.oldest_blocked_cause == Cause.PARTITION_DOWN:
+            advice = advice_for(Cause.PARTITION_DOWN)
         button = Button(
             _("View the failed message"), view="change", args=(stats.oldest_blocked_by,)
         )
@@ -239,7 +241,8 @@ def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             count.number,
         )
         button = _of_state(MessageState.RETRYING, _("View the errors"))
-        yield Diagnosis("retrying", Level.WARNING, "", summary % count, button=button)
+        advice = _outage_advice(stats)
+        yield Diagnosis("retrying", Level.WARNING, "", summary % count, advice, button)
 
 
 def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -255,11 +258,21 @@ def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "%s messages wait for an earlier one of their aggregate.",
             count.number,
         )
-        advice = _(
+        advice = _outage_advice(stats) or _(
             "Requeue or discard the earliest message of the aggregate. The others then follow."
         )
         button = _of_state(MessageState.BLOCKED, _("View the blocked messages"))
         yield Diagnosis("blocked", Level.WARNING, "", summary % count, advice, button)
+
+
+def _outage_advice(stats: Stats) -> str:
+    """Return the advice to wait if messages are retrying because a Kafka partition is down, or ""."""
+    causes = {each.cause for each in stats.failures if each.state is MessageState.RETRYING}
+    if Cause.PARTITION_DOWN not in causes:
+        return ""
+    advice = advice_for(Cause.PARTITION_DOWN)
+    others = _("Messages that failed for other reasons have their own advice.")
+    return f"{advice} {others}" if len(causes) > 1 else advice
 
 
 def _of_state(state: MessageState, label: str) -> Button:

@@ -20,6 +20,7 @@ from django.db.models.functions import Left, TruncMinute
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
+from django_outbox.databases.capturing import ConnectorState
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.idempotency.calls import unresolved_calls
@@ -419,6 +420,8 @@ class Stats:
     """A summary of the external requests of ``once_outside`` whose outcome is unknown."""
     oldest_blocked_by: int | None = None
     """The primary key of the failed message that blocks the oldest due message, if there is one."""
+    oldest_blocked_cause: str = field(default="", kw_only=True)
+    """The ``Cause`` of that message's last failure."""
     pauses: tuple[PauseSeen, ...] = field(default=(), kw_only=True)
     """The pauses that are in force, oldest first."""
 
@@ -431,6 +434,8 @@ class Stats:
     """The consumer processes that were seen within the last day, with the most recently seen first."""
     flow: tuple[FlowRow, ...] = ()
     """The backlog, rates and failures of each queue, consumer and other destination."""
+    connector: ConnectorState | None = field(default=None, kw_only=True)
+    """The state of the Debezium connector, or None if no route uses Debezium."""
     extra: Mapping[str, Any] = field(default_factory=dict)
     """Values that ``StatusExtension`` objects have added, each under a key of its own."""
 
@@ -560,6 +565,7 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
         counts=counts,
         oldest_due=oldest_due,
         oldest_blocked_by=None if blocking is None else blocking.pk,
+        oldest_blocked_cause="" if blocking is None else blocking.last_cause or "",
         published_per_minute=per_minute,
         latency=latency,
         failures=failure_groups(messages),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.capturing import connector_state
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import PauseKind
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
@@ -19,6 +21,7 @@ from django_outbox.operations.monitoring.flow import (
 )
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
 from django_outbox.operations.pauses.targets import broker_queues
+from django_outbox.routing import Kind
 
 
 def collect_status(*, database: str | None = None, with_brokers: bool = True) -> Stats:
@@ -44,6 +47,8 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
         dead_letters=brokers.dead_letters,
         brokers=brokers.problems,
     )
+    if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
+        stats = replace(stats, connector=connector_state(alias))
     for extension in extensions():
         stats = extension.extend(stats, alias)
     return stats
