@@ -30,7 +30,7 @@ OWNERS = {
     "celery": {"celery", "tasks"},
     "kombu": {"celery"},
     "confluent_kafka": {"kafka"},
-    "psycopg": {"databases.postgresql", "databases.compat", "databases.without_cursor"},
+    "psycopg": {"databases.postgresql", "databases.compat"},
     "prometheus_client": {"contrib.prometheus"},
     "opentelemetry": {"contrib.opentelemetry"},
     "sentry_sdk": {"contrib.sentry"},

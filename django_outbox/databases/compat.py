@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from functools import cache
 from typing import Any
 
 from django.core.exceptions import FullResultSet
@@ -168,63 +167,12 @@ def bind_on_client(cursor: CursorWrapper) -> None:
         cursor.cursor = ClientCursor(cursor.cursor.connection)
 
 
-def execute_wrappers(connection: BaseDatabaseWrapper) -> Sequence[Callable[..., Any]]:
-    """Return the functions that ``connection.execute_wrapper()`` has installed, outermost first."""
-    return connection.execute_wrappers
+def prepares_statements(driver: Any) -> bool:
+    """Return whether this connection of psycopg 3 prepares statements by itself.
 
-
-def has_plain_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether an ``atomic()`` block is open and can still commit, and no queries are recorded.
-
-    Django records queries if ``DEBUG`` is on, and in tests that count them.
+    Such a connection drops all prepared statements of its session, including ours, at a rollback.
     """
-    return connection.in_atomic_block and not (
-        connection.needs_rollback or connection.closed_in_transaction or connection.queries_logged
-    )
-
-
-def has_djangos_cursors(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether this PostgreSQL connection creates its cursors as Django's own backend does.
-
-    Other backends may do necessary work at that point. django-tenants selects the schema there.
-    """
-    backend: type = type(connection)
-    return _inherits_cursor_methods(backend) and "cursor" not in vars(connection)
-
-
-@cache
-def _inherits_cursor_methods(backend: type) -> bool:
-    methods = ("cursor", "_cursor", "_prepare_cursor", "create_cursor", "make_cursor")
-    modules = {str(getattr(getattr(backend, name, None), "__module__", "")) for name in methods}
-    return all(each.startswith("django.db.") for each in modules)
-
-
-@cache
-def psycopg_executor() -> Callable[[Any, bytes], Any] | None:
-    """Return a function that sends SQL on a connection of psycopg 3, and returns libpq's last result.
-
-    The function waits and raises errors as a cursor does. The result is None if Django uses psycopg2,
-    or if this version of psycopg lacks the necessary functions.
-    """
-    try:
-        from psycopg.errors import error_from_result
-        from psycopg.generators import execute
-        from psycopg.pq import ExecStatus
-    except ImportError:
-        return None
-    failed = ExecStatus.FATAL_ERROR.value
-
-    def run(driver: Any, sql: bytes) -> Any:
-        __traceback_hide__ = True
-        with driver.lock:
-            driver.pgconn.send_query(sql)
-            results = driver.wait(execute(driver.pgconn))
-        for result in results:
-            if result.status == failed:
-                raise error_from_result(result)
-        return results[-1]
-
-    return run if uses_psycopg3() else None
+    return getattr(driver, "prepare_threshold", None) is not None
 
 
 # MySQL and MariaDB. The ORM has no index hints, so two of the statements that it writes are recognised by their text.

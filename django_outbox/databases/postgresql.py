@@ -49,7 +49,6 @@ from django_outbox.databases.errors import is_lock_timeout, is_serialization_fai
 from django_outbox.databases.listening import CLAIM_LOCK, PostgreSQLListener, lock_key
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
-from django_outbox.databases.without_cursor import Param, first_column
 from django_outbox.routing import Kind
 
 if TYPE_CHECKING:
@@ -498,10 +497,7 @@ class PostgreSQL(Database):
         by_digits = dict(zip(digits, ids, strict=True))
         arrays = (plain_array(digits), *map(text_array, texts), plain_array(sequences))
         params = (consumer, *arrays)
-        if self._prepares_inbox(connection):
-            [inserted] = self._insert_prepared(connection, statements, params)
-        else:
-            [inserted] = first_column(connection, statements, params)
+        [(inserted, _)] = self._run_for_inbox(connection, statements, params)
         return {by_digits[each] for each in inserted.replace("-", "").split()}
 
     def _insert_one_processed(
@@ -510,13 +506,11 @@ class PostgreSQL(Database):
         values = processed_row(row)
         sql = _inbox_sql(_INSERT_ONE_PROCESSED, self.inbox_table, max_wait)
         params = (consumer, values[0].hex, *values[1:])
-        if self._prepares_inbox(connection):
-            return {values[0]} if self._insert_prepared(connection, [sql], params) else set()
-        if first_column(connection, [sql], params):
+        if self._run_for_inbox(connection, [sql], params):
             return {values[0]}
         # The caller's transaction continues, so restore its timeout.
         if compat.in_nested_block(connection):
-            first_column(connection, [f"SELECT {_RESET_LOCK_TIMEOUT}"], ())
+            self._run_for_inbox(connection, [f"SELECT {_RESET_LOCK_TIMEOUT}"], ())
         return set()
 
     def prepare_inbox(self, *, is_on: bool) -> None:
@@ -525,20 +519,26 @@ class PostgreSQL(Database):
         else:
             self._preparing_inbox.discard(self.connection)
 
-    def _prepares_inbox(self, connection: DatabaseWrapper) -> bool:
-        return connection in self._preparing_inbox and not compat.in_nested_block(connection)
-
-    def _insert_prepared(
-        self, connection: DatabaseWrapper, statements: Sequence[str], params: Sequence[Param]
-    ) -> list[str]:
-        try:
-            found = first_column(connection, self._as_prepared(statements, connection), params)
-        except DatabaseError as error:
-            if is_void_plan(error) and self._disable_prepared():
-                raise MessageInProgress from error  # The message is postponed, without an attempt.
-            raise
+    def _run_for_inbox(
+        self, connection: DatabaseWrapper, statements: Sequence[str], params: Sequence[Any]
+    ) -> list[tuple[Any, ...]]:
+        """Run the statements in the handler's transaction, and return the rows of the last one."""
+        with connection.cursor() as cursor:
+            if (
+                connection not in self._preparing_inbox
+                or compat.in_nested_block(connection)
+                or compat.prepares_statements(connection.connection)
+            ):
+                return run_together(cursor, statements, params)
+            try:
+                rows = run_together(cursor, self._as_prepared(statements, connection), params)
+            except DatabaseError as error:
+                if is_void_plan(error) and self._disable_prepared():
+                    # The message is postponed, without an attempt.
+                    raise MessageInProgress from error
+                raise
         self._prepared.mark_prepared(connection.connection)
-        return found
+        return rows
 
     @contextmanager
     def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:

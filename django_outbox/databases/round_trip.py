@@ -11,16 +11,19 @@ Query" in PostgreSQL's manual).
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import count
-from typing import Any
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.databases import compat
+
+_CHANGE: Final = re.compile(r'(?:INSERT INTO|UPDATE|DELETE FROM) "\w+"')
 
 
 def run_together(
@@ -118,4 +121,7 @@ def _as_commands(sql: str, failures: int) -> tuple[str, str, str]:
     first, *rest = sql.split("%s")
     numbered = first + "".join(f"${number}{text}" for number, text in zip(count(1), rest))
     arguments = f" ({', '.join(['%s'] * len(rest))})" if rest else ""
-    return name, f"PREPARE {name} AS {numbered}", f"EXECUTE {name}{arguments}"
+    # Query caches such as django-cachalot find out from a statement's text which tables it changes.
+    changes = ", ".join(dict.fromkeys(_CHANGE.findall(sql)))
+    comment = f" /* {changes} */" if changes else ""
+    return name, f"PREPARE {name} AS {numbered}", f"EXECUTE {name}{arguments}{comment}"

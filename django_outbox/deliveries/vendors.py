@@ -20,7 +20,6 @@ from django_outbox.databases.connecting import leads_to_server
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.listening import PostgreSQLListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
-from django_outbox.databases.without_cursor import first_column
 from django_outbox.deliveries.store import (
     CLAIMED,
     DUE,
@@ -312,7 +311,7 @@ class PostgreSQLStore(DeliveryStore):
         statements = [self._finishing(is_one, result.sql if result else "")]
         connection = self.database.connection
         if compat.in_atomic_block(connection):
-            [counts] = self._run_in_handler(connection, statements, params)
+            [(counts, *_)] = self._run_in_handler(connection, statements, params)
         else:
             [(counts, *_)] = self._run(statements, params)
         finished, started = counts.split()
@@ -371,22 +370,25 @@ class PostgreSQLStore(DeliveryStore):
 
     def _run_in_handler(
         self, connection: BaseDatabaseWrapper, statements: Sequence[str], params: Sequence[Any]
-    ) -> list[str]:
+    ) -> list[tuple[Any, ...]]:
         """Run the statements that finish deliveries in the open transaction, in one round trip.
 
-        Return the first column of the last statement.
+        Return the rows of the last statement.
         """
-        connection.validate_no_broken_transaction()
-        driver = connection.connection
-        commands = [*_BY_ID, *self._commands(connection, statements)]
-        try:
-            found = first_column(connection, commands, params)
-        except DatabaseError as error:
-            if is_void_plan(error):
-                self._prepared.give_up(driver)
-            raise
+        with connection.cursor() as cursor:
+            driver = connection.connection
+            if compat.prepares_statements(driver):
+                plain = [_with_id_array(each) for each in statements]
+                return run_together(cursor, [*_BY_ID, *plain], params)
+            try:
+                commands = self._commands(connection, statements)
+                rows = run_together(cursor, [*_BY_ID, *commands], params)
+            except DatabaseError as error:
+                if is_void_plan(error):
+                    self._prepared.give_up(driver)
+                raise
         self._prepared.mark_prepared(driver)
-        return found
+        return rows
 
     def _commands(self, connection: BaseDatabaseWrapper, statements: Sequence[str]) -> list[str]:
         """Return the commands that run the statements, as prepared statements if possible."""

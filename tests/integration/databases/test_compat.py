@@ -10,7 +10,6 @@ import pytest
 from django.db import DatabaseError, connection, connections, transaction
 from django.db.models import F, Value
 from django.db.models.functions import Upper
-from django.test.utils import CaptureQueriesContext
 
 from django_outbox import enqueue
 from django_outbox.databases import compat
@@ -162,30 +161,12 @@ def test_the_cursor_behind_djangos_wrapper_can_be_replaced(connect):
 
 
 @on("postgresql")
-def test_psycopg_runs_sql_without_a_cursor(connect):
-    from psycopg.errors import DivisionByZero
-
-    other, execute = connect(), compat.psycopg_executor()
+def test_psycopg_tells_whether_it_prepares_statements(connect):
+    other = connect()
     other.ensure_connection()
-    assert execute, changed("psycopg.generators.execute")
-    assert execute(other.connection, b"SELECT 1; SELECT 2").get_value(0, 0) == b"2"
-    with pytest.raises(DivisionByZero):
-        execute(other.connection, b"SELECT 1 / 0")
-
-
-@on("postgresql")
-def test_a_connection_tells_whether_other_code_watches_its_cursors(database):
-    own = connections["default"]
-    assert compat.has_djangos_cursors(own), changed("the methods that create a cursor")
-    with own.execute_wrapper(print):
-        assert compat.execute_wrappers(own)[-1] is print, changed("execute_wrappers")
-    assert not compat.has_plain_transaction(own)
-    with transaction.atomic():
-        assert compat.has_plain_transaction(own)
-        with CaptureQueriesContext(own):
-            assert not compat.has_plain_transaction(own), changed("queries_logged")
-        transaction.set_rollback(True)
-        assert not compat.has_plain_transaction(own), changed("needs_rollback")
+    assert not compat.prepares_statements(other.connection)
+    other.connection.prepare_threshold = 5
+    assert compat.prepares_statements(other.connection), changed("prepare_threshold")
 
 
 @on("mysql")
