@@ -3,8 +3,8 @@
 A message is *waiting* if it was never attempted. It is either pending in the outbox, or the
 database transport has created deliveries for it and none of them has started.
 
-All decisions are made under row locks that last until the caller's transaction ends. Relays and
-workers cannot start a locked message. Locks are always taken in the same order: first the
+All decisions are made under row locks that last until the caller's transaction ends. Relays,
+workers and webhook senders cannot start a locked message. Locks are always taken in the same order: first the
 ``MessageKey`` row, then the message, and then its deliveries. docs/decisions/message-keys.md gives the
 reasons for this design.
 """
@@ -29,6 +29,7 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import is_parked
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import InvalidKey
 from django_outbox.message_keys import (
     Cancellation,
@@ -38,7 +39,7 @@ from django_outbox.message_keys import (
     Unique,
     check_key_name,
 )
-from django_outbox.models import Delivery, DeliveryStatus, MessageKey, OutboxMessage, Status
+from django_outbox.models import MessageKey, OutboxMessage, Status
 from django_outbox.routing import Kind, Ordering
 from django_outbox.tenants import TENANT_HEADER, scoped_id, sharing_tenant
 
@@ -388,30 +389,14 @@ def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, 
     """
     if message.attempts != 1 or message.last_error or message.published_at is None:
         return False
-    rows = Delivery.objects.using(database.alias).filter(message_id=message.message_id)
-    deliveries = list(rows.select_for_update() if lock else rows)
-    return bool(deliveries) and all(
-        each.status in (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
-        and each.started_at is None
-        and each.last_attempted_at is None
-        # A later delivery comes from a replay of a message that was sent in some other way.
-        and each.created_at <= message.published_at
-        for each in deliveries
-    )
+    store = store_for(database.alias)
+    return store.is_untouched(message.message_id, message.published_at, lock=lock)
 
 
 def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
     """Mark a locked, waiting message and its deliveries as discarded. Their retention period starts now."""
     if message.status == Status.PUBLISHED:
-        # Without its lease token, a worker that has claimed the delivery can no longer start it.
-        Delivery.objects.using(database.alias).filter(message_id=message.message_id).update(
-            status=DeliveryStatus.DISCARDED,
-            finished_at=DatabaseNow(),
-            last_error=reason,
-            lease_token=None,
-            lease_expires_at=None,
-            may_unblock=message.aggregate_id != "",
-        )
+        store_for(database.alias).cancel(message.message_id, reason)
     _messages(database).filter(pk=message.pk).update(
         status=Status.DISCARDED, available_at=DatabaseNow(), published_at=None, last_error=reason
     )

@@ -165,6 +165,10 @@ class UnknownSchemaVersion(MalformedMessage):
         )
 
 
+class UnknownTask(OutboxError):
+    """A worker's code lacks a Django task, or its backend or queue. The task was not run."""
+
+
 class InvalidReceivedPayload(MalformedMessage):
     """A received payload does not match its schema, or one of its fields cannot be decrypted.
 

@@ -458,7 +458,7 @@ class Destination(models.Model):
 class DeliveryStatus(models.TextChoices):
     """The state of a delivery.
 
-    Change it only through ``django_outbox.deliveries.changes``, which keeps the deliveries of each
+    Change it only through ``django_outbox.deliveries.lifecycle``, which keeps the deliveries of each
     aggregate in order.
     """
 

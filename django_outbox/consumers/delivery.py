@@ -9,13 +9,15 @@ it calls ``process_once``, ``failure_of`` and ``disposition_of`` itself.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
+from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -40,6 +42,7 @@ from django_outbox.consumers.inbox import (
     processed_unbound,
 )
 from django_outbox.consumers.policy import (
+    UNKNOWN_CAUSES,
     Ack,
     Disposition,
     Failed,
@@ -48,6 +51,7 @@ from django_outbox.consumers.policy import (
     Processed,
     Result,
     disposition_of,
+    wait_for_new_code,
 )
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import context
@@ -72,6 +76,12 @@ from django_outbox.tenants import (
 )
 
 logger = logging.getLogger("django_outbox.consumers")
+
+#: The messages that can wait for a worker with newer code without using attempts, by id, and for
+#: how long each has done so. The database transport sets this for the thread that handles them.
+waiting_for_new_code: ContextVar[Mapping[UUID, timedelta | None]] = ContextVar(
+    "django_outbox_waiting_for_new_code", default=MappingProxyType({})
+)
 
 
 def deliver(consumer: Consumer, message: Message) -> Disposition:
@@ -138,7 +148,7 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
                 extra=_extra("delivery_done", consumer, message),
             )
         return Ack(result)
-    disposition = disposition_of(result, message.attempt, retry_policy(consumer))
+    disposition = _decide(result, message, retry_policy(consumer))
     store_failure(consumer.name, message, result, disposition)
     # Dead-lettering is logged by the worker, because another consumer of the same message may
     # still ask for a retry.
@@ -159,13 +169,14 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
 
     The message is retried up to ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``, because a deployment may
     add a consumer. If its queue is ordered (``is_ordered``), it is dead-lettered at once, because
-    it would block later messages. The failure is stored for the admin.
+    it would block later messages. On the database transport, it waits for ``UNROUTABLE_TIMEOUT``
+    instead. The failure is stored for the admin.
     """
     reason = f"topic {message.topic!r} is handled by no consumer of this queue"
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
     disposition: Disposition = GiveUp(reason, Cause.UNHANDLED.value)
     if not is_ordered:
-        disposition = disposition_of(failed, message.attempt, outbox_settings().consumers.retry)
+        disposition = _decide(failed, message, outbox_settings().consumers.retry)
     store_failure(NO_CONSUMER, message, failed, disposition)
     if not isinstance(disposition, Ack | GiveUp):
         logger.warning(
@@ -182,6 +193,14 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
             },
         )
     return disposition
+
+
+def _decide(result: Result, message: Message, policy: RetryPolicy) -> Disposition:
+    waiting = waiting_for_new_code.get()
+    if isinstance(result, Failed) and result.cause in UNKNOWN_CAUSES and message.id in waiting:
+        waited, timeout = waiting[message.id] or timedelta(0), outbox_settings().unroutable_timeout
+        return wait_for_new_code(result, waited, timeout, policy)
+    return disposition_of(result, message.attempt, policy)
 
 
 def retry_policy(consumer: Consumer) -> RetryPolicy:
@@ -522,7 +541,7 @@ class _Batch:
         self.results[position] = failed = failure_of(error, self.alias)
         self._on_failure(message, error, failed)
         if self._in_order:
-            disposition = disposition_of(failed, message.attempt, retry_policy(self.declared))
+            disposition = _decide(failed, message, retry_policy(self.declared))
             self.is_over = self._stop_at_dead or not isinstance(disposition, GiveUp)
 
     def fail_all(self, group: _Group, error: Exception) -> None:

@@ -54,6 +54,7 @@ from django_outbox.exceptions import (
     PostponeMessage,
     RejectMessage,
     UnknownSchemaVersion,
+    UnknownTask,
 )
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
@@ -575,6 +576,8 @@ def _classified(error: BaseException, alias: str) -> Failed:
     match error:
         case UnknownSchemaVersion():
             return Failed(Failure.UNKNOWN_VERSION, str(error))
+        case UnknownTask():
+            return Failed(Failure.UNKNOWN_TOPIC, str(error))
         case InvalidReceivedPayload():
             return Failed(Failure.INVALID, str(error))
         case MalformedMessage():

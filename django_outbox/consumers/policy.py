@@ -26,6 +26,9 @@ MAX_REASON = 800
 #: During an outage, a message waits at least as long as it would after this many failed attempts.
 #: By default, that is up to 8 s.
 _OUTAGE_ATTEMPTS = 4
+_LONGEST_WAIT_FOR_CODE = timedelta(minutes=1)
+#: The causes of failures that a worker with newer code may not have.
+UNKNOWN_CAUSES: Final = (Cause.UNHANDLED, Cause.UNKNOWN_VERSION)
 
 
 class Processed(Enum):
@@ -208,6 +211,21 @@ def disposition_of(
             return GiveUp(reason, cause)
         case _ as never:
             assert_never(never)
+
+
+def wait_for_new_code(
+    failed: Failed, waited: timedelta, timeout: timedelta, policy: RetryPolicy
+) -> Postpone | GiveUp:
+    """Decide about a message whose topic, task or schema version this process does not know.
+
+    A worker with newer code may know it, so it is postponed without using an attempt until it has
+    ``waited`` for ``timeout``. The delay grows with the wait, up to a minute.
+    """
+    reason, cause = shortened(failed.reason, MAX_REASON), failed.cause.value
+    if waited >= timeout:
+        return GiveUp(f"{reason}, and no worker knew it within UNROUTABLE_TIMEOUT", cause)
+    delay = min(max(waited / 2, policy.base), _LONGEST_WAIT_FOR_CODE, timeout - waited)
+    return Postpone(delay, reason, cause=cause)
 
 
 def combined(dispositions: Sequence[Disposition]) -> Disposition:

@@ -1,6 +1,7 @@
-"""The database transport, which stores one delivery row for each message and each of its receivers.
+"""Deliveries: one row for each message and each of its consumers, publishers or webhook endpoints.
 
-``destinations`` stores which consumers receive which topics, and ``fan_out`` creates the
-deliveries. ``store`` has the SQL that claims them and records their outcome. ``changes`` has the
-operator's actions, such as requeue and discard.
+``lifecycle`` defines a delivery's states and makes every change between them. Read it first.
+``destinations`` stores which consumers receive which topics, ``fan_out`` creates the deliveries,
+and ``store`` finds those to claim. ``gate`` has what all loops do with a claim, and ``source`` is
+the worker's loop on the database transport.
 """

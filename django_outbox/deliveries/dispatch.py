@@ -20,8 +20,9 @@ from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.fan_out import stored_queue
-from django_outbox.deliveries.pausing import DeliveryGate
-from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.models import DestinationKind
 from django_outbox.pauses.state import INTERVAL, PauseWatch
 
@@ -132,7 +133,7 @@ class Dispatcher:
         self._turn = threading.Lock()
         self._are_stored = False
         self.pauses = PauseWatch(store.database.alias)
-        self._gate = DeliveryGate(store, self.pauses)
+        self.gate = DeliveryGate(store, self.pauses)
         self._is_moving = False
         """Whether the last attempt to claim changed the due time of deliveries, because their topic
         was paused or resumed. If so, another attempt may find more work at once.
@@ -262,7 +263,7 @@ class Dispatcher:
         names = [name for name in names if name not in paused.consumers]
         if claim := self._continue_backlog(limit, names):
             return claim
-        is_moving = self._gate.restore()
+        is_moving = self.gate.catch_up()
         self._surveyed = monotonic()
         survey = self.store.survey(DestinationKind.CONSUMER, names)
         has_more = False
@@ -275,12 +276,13 @@ class Dispatcher:
             if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
                 self._interval = self._shortest
                 return claim
-            is_moving |= self._gate.has_parked
+            is_moving |= self.gate.has_parked
         if has_more:
             return self._claim(limit, names)
         self._is_moving = is_moving
         seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
-        if paused.consumers or paused.topic_pauses:  # The end of a pause wakes nobody.
+        # Neither the end of a pause nor the end of a lock wakes anybody.
+        if paused.consumers or paused.topic_pauses or self.gate.is_behind:
             seconds = min(seconds, INTERVAL)
         self._look_at = monotonic() + seconds
         return None
@@ -342,7 +344,7 @@ class Dispatcher:
         # While a topic is paused, some of the claimed deliveries may have to be given back.
         is_batch = consumer.batch and self.starts_batches and self.pauses.paused.topics.is_nothing
         claim = self.store.claim_batch if is_batch else self.store.claim
-        claimed = self._gate.admit(lane, claim(lane, rows, size, lease))
+        claimed = self.gate.admit(lane, claim(lane, rows, size, lease))
         if not claimed:
             return None
         if is_batch and is_only and len(claimed) == rows:
@@ -355,7 +357,7 @@ class Dispatcher:
             size -= sum(len(each.message.body) for each in claimed if each.message)
             if size > 0:
                 more = self.store.claim_successors(lane, heads, rows - len(claimed), size, lease)
-                claimed += self._gate.admit(lane, more)
+                claimed += self.gate.admit(lane, more)
         # Deliveries that were running during a crash may cause another one, so they are handled
         # last. The one with the most failures is the last of all.
         claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))

@@ -15,7 +15,7 @@ from typing import Final
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.store import NewDelivery
+from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.routing import DJANGO_TASKS, OnDead, Ordering

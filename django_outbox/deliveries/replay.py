@@ -10,8 +10,8 @@ from collections.abc import Collection, Sequence
 from uuid import UUID
 
 from django_outbox.databases import database_for
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.fan_out import fan_out
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
@@ -62,5 +62,5 @@ def deliver_again(messages: Sequence[Message], destination_id: int, using: str) 
 def _clear(deliveries: DeliveryQuerySet) -> None:
     # Finished deliveries are created anew, so that they are in order with those that were pruned or never
     # existed. A dead one keeps its place, because later deliveries may be waiting for it.
-    changes.delete(deliveries.exclude(status=DeliveryStatus.DEAD))
-    changes.reset(deliveries)
+    store_for(deliveries.db).delete(deliveries.exclude(status=DeliveryStatus.DEAD))
+    store_for(deliveries.db).reset(deliveries)

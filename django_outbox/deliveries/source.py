@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
-from itertools import groupby
 from time import monotonic
 from typing import Final
 
@@ -21,12 +20,14 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.delivery import retry_policy
+from django_outbox.consumers.delivery import retry_policy, waiting_for_new_code
+from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Dispatcher
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.runners import start_thread
-from django_outbox.deliveries.store import ClaimedDelivery, Statement
+from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
@@ -61,12 +62,6 @@ class _Held:
 
     delivery: ClaimedDelivery
     state: _State = _State.CLAIMED
-    needs_undo: bool = False
-    """Whether the delivery may be marked as started in the database.
-
-    If the worker releases the delivery, it must remove that mark, so that no attempt is counted.
-    """
-    was_called: bool = False
     result: Statement | None = None
 
 
@@ -130,6 +125,7 @@ class DatabaseSource(Source):
             a crash. If the process has several sources, pass the same object to all of them.
         """
         self._dispatcher, self._store = dispatcher, dispatcher.store
+        self._gate = dispatcher.gate
         self._database = dispatcher.store.database
         self._skipping, self._turns = skipping, turns
         if turns:
@@ -139,14 +135,13 @@ class DatabaseSource(Source):
         self._lease = settings.lease.total_seconds()
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._lock = threading.Lock()
-        """A lock for the four attributes below, which the thread that extends leases also uses.
+        """A lock for the three attributes below, which the thread that extends leases also uses.
 
         No query runs while it is held.
         """
         self._claim: Claim | None = None
         self._held: dict[_Held, None] = {}
         """The claimed deliveries that this worker has neither finished nor given up, in order."""
-        self._to_release: list[_Held] = []
         self._extended = 0.0
         self._called = 0.0
         """The monotonic time at which the latest handler was called."""
@@ -193,11 +188,13 @@ class DatabaseSource(Source):
             self._settles_with_effect = self._store.can_settle_with_effect
         self._database.prepare_inbox(is_on=True)
         held = [
-            _Held(each, _State.STARTED, needs_undo=True) if each.is_started else _Held(each)
+            _Held(each, _State.STARTED) if each.is_started else _Held(each)
             for each in claim.deliveries
         ]
         with self._lock:
             self._claim, self._held, self._extended = claim, dict.fromkeys(held), claim.began
+        waited = {each.message.id: each.unroutable_for for each in claim.deliveries if each.message}
+        waiting_for_new_code.set(waited)
         self._has_worked = True
         self._start_keeper()
         keys = [each.ordering_key for each in claim.deliveries if each.ordering_key is not None]
@@ -262,7 +259,7 @@ class DatabaseSource(Source):
                 self._lose([each for each in self._held if each.state is _State.CLAIMED])
             new = [each for each in held if each.state in (_State.CLAIMED, _State.STARTING)]
             for each in new:
-                each.state, each.needs_undo = _State.STARTING, True
+                each.state = _State.STARTING
         is_counted = True
         remaining = [each for each in held if each.state is not _State.LOST]
         if self._turns and claim and remaining:
@@ -275,15 +272,15 @@ class DatabaseSource(Source):
         if new:
             with self._errors_as_outages():
                 deliveries = [each.delivery for each in new]
-                started = self._store.start_unlocked(
+                started = self._store.start(
                     deliveries, is_counted=is_counted and len(remaining) == 1
                 )
             with self._lock:
-                self._lose([each for each in new if each.delivery.id not in started])
+                self._lose([each for each in new if each.delivery not in started])
         self._called = now
         for each in held:
             if each.state is not _State.LOST:
-                each.state, each.was_called = _State.RUNNING, True
+                each.state, each.delivery.may_have_run = _State.RUNNING, True
         _running.set(held[0] if len(held) == 1 else None)
 
     def record_duration(self, seconds: float, messages: int) -> None:
@@ -355,7 +352,7 @@ class DatabaseSource(Source):
                 return None
             if following.delivery.was_attempted:
                 return None
-            following.state, following.needs_undo = _State.STARTING, True
+            following.state = _State.STARTING
             return following
 
     def _note_commit(self, done: Sequence[_Held], started: _Held | None) -> None:
@@ -371,7 +368,7 @@ class DatabaseSource(Source):
         if held.state is not _State.DONE:
             with self._errors_as_outages():
                 is_held, _ = self._database.retrying(lambda: self._store.finish([held.delivery]))
-        self._settled(held, blocks=not is_held)
+        self._settled(held, is_stored=is_held, blocks=False)
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
         """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay blocked.
@@ -382,28 +379,22 @@ class DatabaseSource(Source):
         delivery = item.handle.delivery
         if failures == delivery.failures:
             delay = self._dispatcher.postponement(delivery, delay)
+        error, is_unknown = _last_error(item, item.reason), item.cause in UNKNOWN_CAUSES
         with self._errors_as_outages():
-            self._undo_unused_start(item.handle)
-            self._store.retry(delivery, delay, failures, _last_error(item, item.reason), item.cause)
-        self._settled(item.handle, blocks=True)
+            is_stored = self._store.retry(
+                delivery, delay, failures, error, item.cause, is_unroutable=is_unknown
+            )
+        self._settled(item.handle, is_stored=is_stored, blocks=True)
 
     def dead_letter(self, item: Incoming, reason: str) -> None:
         """Mark the delivery as dead."""
-        held: _Held = item.handle
-        delivery = held.delivery
-        attempts = delivery.failures + (held.was_called or not delivery.was_interrupted)
+        delivery: ClaimedDelivery = item.handle.delivery
+        is_attempt = delivery.may_have_run or not delivery.was_interrupted
+        attempts = delivery.failures + (is_attempt and item.cause not in UNKNOWN_CAUSES)
         error = _last_error(item, reason)
         with self._errors_as_outages():
-            self._undo_unused_start(held)
-            is_held = self._store.end(delivery, DeliveryStatus.DEAD, attempts, error, item.cause)
-        self._settled(held, blocks=delivery.blocks_when_dead or not is_held)
-
-    def _undo_unused_start(self, held: _Held) -> None:
-        """Remove the started mark if no handler was called, so that the delivery can still be
-        cancelled.
-        """
-        if held.needs_undo and not held.was_called:
-            self._store.undo_start(held.delivery)
+            is_stored = self._store.end(delivery, DeliveryStatus.DEAD, attempts, error, item.cause)
+        self._settled(item.handle, is_stored=is_stored, blocks=delivery.blocks_when_dead)
 
     def release(self, items: Sequence[Incoming]) -> None:
         """Give the deliveries back without counting an attempt."""
@@ -418,6 +409,7 @@ class DatabaseSource(Source):
         The source can be used again afterwards.
         """
         _running.set(None)
+        waiting_for_new_code.set({})
         self._end_turns()
         self._database.prepare_inbox(is_on=False)
         self._closing.set()
@@ -428,7 +420,6 @@ class DatabaseSource(Source):
         self._lose(list(self._held))
         with suppress(SourceUnavailable), self._errors_as_outages():
             self._release_lost()
-        self._to_release.clear()  # Their leases run out.
 
     def _end_turns(self) -> None:
         self._end_suspect_turn()
@@ -440,10 +431,12 @@ class DatabaseSource(Source):
             self._has_suspect_turn = False
             self._dispatcher.suspect_turn.release()
 
-    def _settled(self, held: _Held, *, blocks: bool) -> None:
+    def _settled(self, held: _Held, *, is_stored: bool, blocks: bool) -> None:
         with self._lock:
             self._held.pop(held, None)
-            if blocks:
+            if not is_stored:  # It may have been locked.
+                self._gate.give_up([held.delivery])
+            if blocks or not is_stored:
                 self._lose(self._successors([held]))
 
     def _successors(self, held: Sequence[_Held]) -> list[_Held]:
@@ -467,7 +460,7 @@ class DatabaseSource(Source):
             if each in self._held and each.state is not _State.DONE:
                 del self._held[each]
                 each.state = _State.LOST
-                self._to_release.append(each)
+                self._gate.give_up([each.delivery])
 
     def _release_lost(self) -> None:
         """End the leases of the deliveries that this worker has given up, so that others can claim
@@ -475,25 +468,8 @@ class DatabaseSource(Source):
 
         If a delivery is locked or a database error occurs, the next call tries again.
         """
-        if not self._to_release:
-            return
-        with self._lock:
-            left, self._to_release = dict.fromkeys(self._to_release), []
-        try:
-            for _, same_lease in groupby(list(left), key=lambda each: each.delivery.token):
-                held = list(same_lease)
-                stored = self._store.held([each.delivery for each in held])
-                for each in held:
-                    if each.needs_undo and each.delivery.id in stored:
-                        self._store.undo_start(each.delivery, was_called=each.was_called)
-                locked = self._store.release([each.delivery for each in held])
-                for each in held:
-                    if each.delivery not in locked:
-                        del left[each]
-        finally:
-            with self._lock:
-                self._to_release += left
-        self._dispatcher.ring()
+        if self._gate.release():
+            self._dispatcher.ring()
 
     def _start_keeper(self) -> None:
         # Another thread could not see the rows of an open transaction, such as that of a test.

@@ -1,4 +1,7 @@
-"""The subclasses of ``DeliveryStore`` for SQLite, MySQL and PostgreSQL."""
+"""The subclasses of ``DeliveryStore`` for SQLite, MySQL and PostgreSQL.
+
+PostgreSQL runs the statements of ``lifecycle`` and ``store`` in fewer round trips.
+"""
 
 from __future__ import annotations
 
@@ -20,27 +23,26 @@ from django_outbox.databases.connecting import leads_to_server
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.listening import PostgreSQLListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
-from django_outbox.deliveries.store import (
-    CLAIMED,
-    DUE,
+from django_outbox.deliveries.lifecycle import (
     FINISH,
-    FREE,
-    FROM_DELIVERY,
-    IDS,
     LOCK_DESTINATIONS,
     NEXT,
     START,
     TAKE,
+    TAKE_AND_START,
     ClaimedDelivery,
-    DeliveryStore,
-    Lane,
-    NewDelivery,
-    Statement,
-    Survey,
     attempt_of,
-    claimed_deliveries,
     ordering_keys,
 )
+from django_outbox.deliveries.store import (
+    CLAIMED,
+    DUE,
+    DeliveryStore,
+    Lane,
+    Survey,
+    claimed_deliveries,
+)
+from django_outbox.deliveries.table import FREE, FROM_DELIVERY, IDS, NewDelivery, Statement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 #: The condition of the index on ordering keys. A query has to repeat it for the index to be usable.
@@ -192,12 +194,7 @@ _STARTS: Final = "(SELECT count(*) > 1 AND NOT bool_or(is_suspect) FROM taken)"
 # The lower bound skips the index entries of finished deliveries, which remain until a vacuum.
 _CLAIM_BATCH: Final = _CLAIM.replace(
     "available_at <=", "available_at >= %s AND available_at <="
-).replace(
-    "is_running = FALSE",
-    f"""is_running = {_STARTS},
-    started_at = coalesce(started_at, CASE WHEN {_STARTS} THEN {{now}} END),
-    last_attempted_at = CASE WHEN {_STARTS} THEN {{now}} ELSE last_attempted_at END""",
-)
+).replace(TAKE, TAKE_AND_START.replace("<starts>", _STARTS))
 _INSERT: Final = """
 INSERT INTO {table} ({new_columns}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
@@ -215,7 +212,6 @@ UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
 ))
 """
 _WAKE: Final = f"""SELECT pg_notify({channel_of("'{table}'::regclass::oid")}, '')"""
-_COUNTED: Final = "WITH changed AS ({} RETURNING 1) SELECT count(*) FROM changed"
 _START_UNLOCKED: Final = START.replace(
     "{ids} AND lease_token = %s",
     "id = ANY(ARRAY(SELECT id FROM {table} WHERE {ids} AND lease_token = %s {skip_locked})) RETURNING id",
@@ -282,15 +278,9 @@ class PostgreSQLStore(DeliveryStore):
         found = self.database.retrying(lambda: self._run([self._sql(sql)], params))
         return claimed_deliveries(found, lease.token)
 
-    def start(self, deliveries: Sequence[ClaimedDelivery]) -> bool:
-        statement, params = _COUNTED.format(self._sql(START)), _fenced(deliveries)
-        [(count,)] = self.database.retrying(lambda: self._run([statement], params))
-        return bool(count == len(deliveries))
-
-    def start_unlocked(
-        self, deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True
-    ) -> set[int]:
-        statement, params = self._sql(_START_UNLOCKED), _fenced(deliveries, is_counted=is_counted)
+    def _mark_started(self, deliveries: Sequence[ClaimedDelivery], attempt: int | None) -> set[int]:
+        statement = self._sql(_START_UNLOCKED)
+        params = [attempt, _array([each.id for each in deliveries]), deliveries[0].token.hex]
         rows = self.database.retrying(lambda: self._run([statement], params))
         return {row_id for (row_id,) in rows}
 
@@ -445,14 +435,3 @@ def _with_id_array(sql: str) -> str:
 
 def _array(ids: Collection[int]) -> str:
     return f"{{{','.join(map(str, ids))}}}"
-
-
-def _fenced(deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True) -> list[Any]:
-    """Return the parameters for the SQL statements that start or finish these deliveries.
-
-    They are the attempt number to store, the deliveries' ids and their lease token. The attempt
-    number is None, so that no attempt is counted, if there are several deliveries or if
-    ``is_counted`` is false.
-    """
-    ids = _array([each.id for each in deliveries])
-    return [attempt_of(deliveries) if is_counted else None, ids, deliveries[0].token.hex]

@@ -15,6 +15,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
+from importlib import import_module
 from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
@@ -50,8 +51,8 @@ from django_outbox.consumers.registry import (
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.source import running_delivery
-from django_outbox.deliveries.store import ClaimedDelivery
 from django_outbox.django_tasks.deliveries import (
     UNKNOWN_WORKER,
     delivery_of,
@@ -68,7 +69,13 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.error_details import error_traceback
-from django_outbox.exceptions import InvalidKey, MessageInProgress, OutboxError, is_interrupt
+from django_outbox.exceptions import (
+    InvalidKey,
+    MessageInProgress,
+    OutboxError,
+    UnknownTask,
+    is_interrupt,
+)
 from django_outbox.message_keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
@@ -302,6 +309,9 @@ def run_task(message: Message) -> Processed:
         # A call is used only once, because the task may change its arguments.
         call, delivery.prepared = delivery.prepared, None
     if call is None:
+        if delivery is not None and (missing := _missing_from_code(message)):
+            delivery.may_have_run = False
+            raise UnknownTask(missing)
         _require_key_provider(message)
     with caused_by(CONSUMER, message):
         if _may_record_attempt(delivery, message) and (call or _is_atomic(message)):
@@ -314,6 +324,30 @@ def run_task(message: Message) -> Processed:
         if run is None or not _is_atomic(message) or isinstance(inbox, InboxCache):
             inbox.add(name, inbox_row(message))
         return processed
+
+
+def _missing_from_code(message: Message) -> str:
+    """Return what this process lacks to run a task that newer code enqueued, or an empty string.
+
+    Any other error, such as one inside the task's module, is left to the attempt.
+    """
+    with suppress(Exception):
+        payload = message.payload
+        module, _, name = payload["task"].rpartition(".")
+        try:
+            is_known = isinstance(getattr(import_module(module), name, None), Task)
+        except ModuleNotFoundError as error:
+            if not f"{module}.".startswith(f"{error.name}."):
+                raise
+            is_known = False
+        if not is_known:
+            return f"the task {payload['task']!r} is not in this worker's code"
+        alias, queue = payload["backend"], payload["queue_name"]
+        if alias not in task_backends:
+            return f"the task backend {alias!r} is not in this worker's TASKS setting"
+        if (queues := task_backends[alias].queues) and queue not in queues:
+            return f"the task queue {queue!r} is not in this worker's TASKS setting"
+    return ""
 
 
 def _may_record_attempt(delivery: ClaimedDelivery | None, message: Message) -> bool:

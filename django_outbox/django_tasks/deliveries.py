@@ -12,14 +12,15 @@ from functools import lru_cache
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Case, CharField, Q, Value, When
+from django.db.models import Case, CharField, Value, When
 from django.tasks.base import TaskResultStatus
 
 from django_outbox.databases import Database, outbox_alias
-from django_outbox.databases.clock import DatabaseNow, sql_of_now
+from django_outbox.databases.clock import sql_of_now
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.source import write_with_settle
-from django_outbox.deliveries.store import FROM_DELIVERY, Statement
+from django_outbox.deliveries.table import FROM_DELIVERY, Statement
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
 
 #: The entry in ``TaskRun.worker_ids`` for a worker that died before it could store its id.
@@ -46,7 +47,7 @@ def delivery_of(message_id: UUID) -> Delivery | None:
     status = Case(
         When(status=DeliveryStatus.DONE, then=None),
         When(status__in=[DeliveryStatus.DEAD, DeliveryStatus.DISCARDED], then=Value("FAILED")),
-        When(Q(is_running=True, lease_expires_at__gt=DatabaseNow()), then=Value("RUNNING")),
+        When(State.STARTED.condition, then=Value("RUNNING")),
         default=Value("READY"),
         output_field=CharField(),
     )

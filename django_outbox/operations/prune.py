@@ -26,8 +26,9 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.lifecycle import may_be_pruned
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import (
     database_identity,
     has_table,
@@ -314,15 +315,10 @@ def _due_deliveries(alias: str) -> Iterator[_DueRows]:
 
 def _expired_deliveries() -> Iterator[Q]:
     """Yield a condition for the expired deliveries of each status."""
-    # A relay may publish a pending or dead message again, and would then recreate a deleted
-    # delivery.
-    may_repeat = OutboxMessage.objects.filter(
-        message_id=OuterRef("message_id"), status__in=(Status.PENDING, Status.DEAD)
-    )
     for name, status in _DELIVERY_STATUSES.items():
         age: timedelta | None = getattr(outbox_settings().retention, name)
         if age is not None:
-            yield Q(~Exists(may_repeat), status=status, finished_at__lt=DatabaseNow() - age)
+            yield Q(may_be_pruned(), status=status, finished_at__lt=DatabaseNow() - age)
 
 
 def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
@@ -441,7 +437,7 @@ def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
     if rows.due.model is Delivery:
         due = _first_values(rows.due, "pk", chunk)
         deliveries = Delivery.objects.using(rows.due.db).filter(pk__in=due)
-        return changes.delete(deliveries), len(due) == chunk
+        return store_for(rows.due.db).delete(deliveries), len(due) == chunk
     if rows.archive is None:
         gone = _delete_rows(rows.due, chunk, rechecks=bool(rows.resumes_at))
         return gone, gone == chunk

@@ -6,11 +6,11 @@ as ordinary batches, so that they get the same threads, circuit breakers and ret
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
+from functools import cached_property
 from math import inf
 from time import monotonic
 from uuid import UUID
@@ -30,20 +30,18 @@ from django_outbox.batches import (
 from django_outbox.conf import OutboxSettings
 from django_outbox.databases import Database
 from django_outbox.databases.claims import Lease
-from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_unmigrated
-from django_outbox.deliveries.pausing import DeliveryGate
-from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import (
-    Delivery,
-    DeliveryQuerySet,
     DeliveryStatus,
     Destination,
     DestinationKind,
 )
-from django_outbox.pauses.state import PauseWatch
+from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch
@@ -116,8 +114,11 @@ class Forwarder:
             return
         self._looks_at = monotonic() + self._poll
         self.pauses.current()
+        if self._gate.catch_up():
+            self.look_again()
         lanes = self._lanes(aliases - set(unavailable))
-        self._due_at = monotonic() + min((lane.due_in for lane in lanes), default=inf)
+        latest = INTERVAL if self._gate.is_behind else inf
+        self._due_at = monotonic() + min([latest, *(lane.due_in for lane in lanes)])
         served = set[str]()
         for lane in lanes:
             if lane.due_in <= 0 and lane.name not in served and (batch := self._claim_lane(lane)):
@@ -162,6 +163,10 @@ class Forwarder:
     def _store(self) -> DeliveryStore:
         return store_for(self._database.alias)
 
+    @cached_property
+    def _gate(self) -> DeliveryGate:
+        return DeliveryGate(self._store, self.pauses)
+
     def _lanes(self, aliases: Collection[str]) -> list[Lane]:
         """Return the groups of pending deliveries for these publishers, the most urgent group
         first.
@@ -194,7 +199,7 @@ class Forwarder:
 
         Return them as a batch, or return None if there is nothing to send.
         """
-        store, alias = self._store, lane.name
+        store, gate, alias = self._store, self._gate, lane.name
         while not (self._alone[alias] and alias in self._publisher_of.values()):
             began, lease = monotonic(), Lease.new(self._limits.lease, self._leased_by)
             is_alone = self._alone[alias] > 0
@@ -202,12 +207,11 @@ class Forwarder:
             claimed = store.claim(lane, rows, self._limits.bytes, lease)
             if not is_alone and any(each.was_interrupted for each in claimed):
                 # A relay died with these. Sending them one by one shows which, if any, was the cause.
-                store.release(claimed)
+                gate.release(claimed)
                 self._alone[alias] = len(claimed)
                 continue
             self._alone[alias] -= is_alone
             claimed += self._successors(lane, claimed, rows, lease)
-            gate = DeliveryGate(store, self.pauses)
             claimed = gate.admit(lane, claimed)
             if gate.has_parked:
                 self.has_parked = True
@@ -217,7 +221,7 @@ class Forwarder:
                 return self._start(alias, claimed, began)
             for each in gone:
                 store.end(each, DeliveryStatus.DEAD, each.failures, _MESSAGE_GONE)
-            store.release(claimed)  # The rest may have to wait for these dead deliveries.
+            gate.release(claimed)  # The rest may have to wait for these dead deliveries.
         return None
 
     def _successors(
@@ -230,21 +234,16 @@ class Forwarder:
         return self._store.claim_successors(lane, heads, rows - len(claimed), room, lease)
 
     def _start(self, alias: str, claimed: list[ClaimedDelivery], began: float) -> Batch | None:
-        store = self._store
-        if claimed and not store.start(claimed):
-            held = store.held(claimed)  # The others were cancelled a moment ago.
-            claimed = [each for each in claimed if each.id in held]
-        if not claimed:
+        if not (claimed := self._gate.start(claimed)):
             return None
-        waited = self._unroutable_for(claimed)
         rows = tuple(
             # Claimed.charged expects an extra attempt on an unroutable row.
             Claimed(
                 each.id,
-                each.failures + 1 + (each.id in waited),
+                each.failures + 1 + (each.unroutable_for is not None),
                 len(each.message.body),
                 each.message,
-                waited.get(each.id),
+                each.unroutable_for,
             )
             for each in claimed
             if each.message is not None
@@ -252,14 +251,6 @@ class Forwarder:
         self._held[claimed[0].token] = {each.id: each for each in claimed}
         self._publisher_of[claimed[0].token] = alias
         return Batch(claimed[0].token, rows, self._limits.lease, began)
-
-    def _unroutable_for(self, claimed: Sequence[ClaimedDelivery]) -> dict[int, timedelta]:
-        again = [each for each in claimed if each.was_attempted]
-        if not again:
-            return {}
-        rows = self._leased(again).exclude(unroutable_since=None)
-        times = rows.values_list("id", "unroutable_since", "last_attempted_at")
-        return {row_id: now - since for row_id, since, now in times if now and since}
 
     def prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
         """Extend the lease of a batch of deliveries, and release those whose ids are in ``waiting``.
@@ -271,7 +262,7 @@ class Forwarder:
         kept = tuple(each for each in batch.claimed if each.row_id not in waiting)
         with suppress(DatabaseError), temporary_connection(self._database.alias):
             self._store.extend(list(held.values()), batch.lease.total_seconds())
-            self._release([held[row_id] for row_id in waiting])
+            self._gate.release(held[row_id] for row_id in waiting)
             return replace(batch, claimed=kept, prolonged=now)
         return batch
 
@@ -298,8 +289,7 @@ class Forwarder:
 
         def write() -> set[int]:
             with self._database.transaction():
-                rows = self._leased(list(held.values())).select_for_update()
-                kept = decided.keys() & set(rows.values_list("id", flat=True))
+                kept = decided.keys() & self._store.held(list(held.values()), lock=True)
                 self._write([(held[row_id], decided[row_id]) for row_id in sorted(kept)])
             return decided.keys() - kept
 
@@ -308,7 +298,7 @@ class Forwarder:
 
     def _write(self, outcomes: Sequence[tuple[ClaimedDelivery, Settlement]]) -> None:
         store = self._store
-        done, released, unroutable = [], [], []
+        done, released = [], []
         for delivery, settlement in outcomes:
             match settlement:
                 case Published():
@@ -322,9 +312,8 @@ class Forwarder:
                         attempts,
                         settlement.reason,
                         settlement.last_cause,
+                        is_unroutable=not settlement.is_charged,
                     )
-                    if not settlement.is_charged:
-                        unroutable.append(delivery.id)
                 case Dead():
                     attempts = delivery.failures + (settlement.cause != "abandoned")
                     store.end(
@@ -340,25 +329,4 @@ class Forwarder:
                     released.append(delivery)
         if done:
             store.finish(done)
-        if unroutable:
-            first = self._deliveries.filter(id__in=unroutable, unroutable_since=None)
-            first.update(unroutable_since=DatabaseNow())
-        self._release(released)
-
-    def _release(self, deliveries: Sequence[ClaimedDelivery]) -> None:
-        """End the lease of started deliveries without counting an attempt."""
-        by_failures = defaultdict[int, list[ClaimedDelivery]](list)
-        for each in deliveries:
-            by_failures[each.failures].append(each)
-        for failures, some in by_failures.items():
-            self._leased(some).update(
-                attempts=failures, is_running=False, lease_token=None, lease_expires_at=None
-            )
-
-    def _leased(self, deliveries: Sequence[ClaimedDelivery]) -> DeliveryQuerySet:
-        ids = [each.id for each in deliveries]
-        return self._deliveries.filter(id__in=ids, lease_token=deliveries[0].token)
-
-    @property
-    def _deliveries(self) -> DeliveryQuerySet:
-        return Delivery.objects.using(self._database.alias)
+        store.release(released)

@@ -23,8 +23,8 @@ from django_outbox.batches import Batch, Limits
 from django_outbox.databases import Database
 from django_outbox.databases.clock import as_parameter
 from django_outbox.databases.parking import SHIFT
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import OutboxMessage
-from django_outbox.pauses.deliveries import restore_deliveries
 from django_outbox.pauses.messages import CHUNK, Row, held_back, move, rows_of
 from django_outbox.pauses.state import INTERVAL, Paused, PauseWatch, delete_pauses, locked_pauses
 from django_outbox.routing import TopicSelection
@@ -43,6 +43,8 @@ class _Sweep:
     next_at: float = 0.0
     has_moved: bool = False
     """Whether the current pass through the table has hidden or restored any message."""
+    has_skipped: bool = False
+    """Whether the current pass has left out a row because another transaction had locked it."""
 
 
 class PauseGate:
@@ -149,21 +151,27 @@ class PauseGate:
 
     def _restore(self, paused: Paused) -> None:
         database, sweep = self._database, self._parked
-        if paused.ended and restore_deliveries(database, paused.topics):
-            self.has_more = True
-            return
+        if paused.ended and database.vendor != "mongodb":
+            moved = store_for(database.alias).restore(paused.topics)
+            if moved.rows:
+                self.has_more = True
+                return
+            sweep.has_skipped |= not moved.is_complete
         rows = self._next_rows(sweep, parked=True)
         free = {row.id for row in rows} - held_back(database.alias, rows, paused.topics)
-        has_moved = move(database, free, parks=False) > 0
+        restored = move(database, free, parks=False)
+        has_moved = restored > 0
         sweep.has_moved |= has_moved
+        sweep.has_skipped |= restored < len(free)
         if sweep.after is not None:
             self._schedule(sweep, at_once=has_moved or bool(paused.ended))
             return
         # Restoring a row can free rows that this pass has already left behind.
         self._schedule(sweep, at_once=sweep.has_moved)
-        if paused.ended and not sweep.has_moved and not (rows and paused.topics.is_nothing):
+        is_left = sweep.has_moved or sweep.has_skipped or (rows and paused.topics.is_nothing)
+        if paused.ended and not is_left:
             delete_pauses(database.alias, paused.ended)
-        sweep.has_moved = False
+        sweep.has_moved = sweep.has_skipped = False
 
     def _schedule(self, sweep: _Sweep, *, at_once: bool) -> None:
         sweep.next_at = 0.0 if at_once else monotonic() + INTERVAL

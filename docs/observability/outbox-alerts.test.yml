@@ -152,6 +152,20 @@ tests:
         eval_time: 15s
         exp_samples: []
 
+  - name: a deployment is given time before unknown messages alert
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="unknown_to_workers", level="warning", subject="ledger"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxUnknownToWorkers", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="OutboxUnknownToWorkers", alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
   - name: problems that last
     interval: 15s
     input_series:

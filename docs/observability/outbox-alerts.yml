@@ -147,6 +147,16 @@ groups:
           description: >-
             Add the key to the consumer's keyring, or restore access to its key provider.
 
+      - alert: OutboxUnknownToWorkers
+        expr: max by (job, subject) (django_outbox_problems{code="unknown_to_workers"}) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#workers-do-not-know-a-message
+          summary: Messages for {{ $labels.subject }} wait for workers with newer code.
+          description: >-
+            Start workers with the code that handles them, or discard the waiting deliveries.
+
       - alert: OutboxConsumerBehind
         expr: max by (job, subject) (django_outbox_problems{code="consumer_behind"}) > 0
         labels: { severity: ticket }

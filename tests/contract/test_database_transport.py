@@ -9,10 +9,10 @@ from django.utils import timezone
 from django_outbox import Cancellation, Replace, Unique, cancel
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import Delivery, Destination, OutboxMessage, ProcessedMessage
 from django_outbox.relay.loop import Relay
@@ -55,7 +55,7 @@ def test_each_delivery_is_handled_once_and_recorded_in_the_inbox(options):
     consume()
     assert states() == [("done", 1)] * 3
     assert ProcessedMessage.objects.filter(consumer="ledger").count() == 3
-    changes.reset(Delivery.objects.using("default"))
+    store_for().reset(Delivery.objects.using("default"))
     consume()
     assert booked() == [1, 2, 3]
     assert states() == [("done", 1)] * 3
@@ -117,7 +117,7 @@ def test_a_failure_stops_the_rest_of_its_aggregate_only(options, topic, error, e
     assert not Delivery.objects.exclude(lease_token=None).exists()
     assert states()[2][1] == (3 in expected)
     failing.clear()
-    changes.requeue(Delivery.objects.using("default"))
+    store_for().requeue(Delivery.objects.using("default"))
     make_due()
     consume()
     assert [n for n in booked() if n < 10] == [*expected, *sorted({2, 3} - set(expected))]
@@ -154,7 +154,7 @@ def test_a_topic_that_only_newer_code_handles_is_kept_for_that_code():
     Destination.objects.update(patterns=["order.paid", "order.placed"])
     send(1, topic="order.paid")
     consume("--max-messages", "1")
-    assert (booked(), states()) == ([], [("pending", 1)])
+    assert (booked(), states()) == ([], [("pending", 0)])
 
 
 def test_a_delivery_without_its_message_is_dead():

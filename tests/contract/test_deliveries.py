@@ -10,7 +10,6 @@ from django_outbox import enqueue
 from django_outbox.consumers.registry import Consumer, isolated_registry, register_declared
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage
@@ -173,12 +172,12 @@ def test_a_dead_delivery_blocks_if_its_route_says_so(store, topic, following):
 
 @pytest.mark.parametrize(
     ("change", "following"),
-    [(changes.requeue, 1), (changes.reset, 1), (changes.discard, 2), (changes.delete, 2)],
+    [("requeue", 1), ("reset", 1), ("discard", 2), ("delete", 2)],
 )
 def test_changing_a_dead_delivery_keeps_the_order(store, change, following):
     send(1, 2, 3, aggregate="a", topic="order.blocking")
     store.end(claim(store)[0], DeliveryStatus.DEAD, 1, "rejected")
-    assert change(Delivery.objects.dead()) == 1
+    assert getattr(store, change)(Delivery.objects.dead()) == 1
     assert [(each.message.payload["n"], each.failures) for each in claim(store)] == [(following, 0)]
 
 
@@ -237,8 +236,10 @@ def test_only_what_never_started_can_be_cancelled(store):
     first, second, third = claim(store)
     store.start([first])
     store.start([third])
-    store.undo_start(third)
-    assert changes.cancel(Delivery.objects.all()) == 2
+    third.may_have_run = False
+    store.release([third])
+    cancelled = [store.cancel(each.message.id, "cancelled") for each in (first, second, third)]
+    assert cancelled == [0, 1, 1]
     assert not store.start([second])
     assert store.finish([first]) == (True, False)
 

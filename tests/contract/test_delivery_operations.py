@@ -163,7 +163,8 @@ def test_a_message_is_pruned_only_after_its_deliveries(outbox_settings, keys):
     end(to("ledger")[2:], "done", days_ago=10)
     age_messages()
     due, pruned = prune(dry_run=True), prune(chunk=2)
-    assert (due.published, due.deliveries) == (pruned.published, pruned.deliveries) == (3, 8)
+    assert (due.published, due.deliveries) == (pruned.published, pruned.deliveries) == (3, 7)
+    assert statuses("mail") == ["done"]  # It shows that it is too late to cancel the first message.
     assert set(OutboxMessage.objects.all()) == {waiting, dead}
     assert statuses("ledger") == ["pending", "dead"]
     assert archived == ([str(each.message_id) for each in done] if "ARCHIVE" in keys else [])

@@ -79,7 +79,7 @@ def claim(store):
 def test_a_worker_does_not_start_or_finish_a_delivery_whose_lease_it_lost(store):
     lost, kept = claim(store)
     taken = take_over(Delivery)
-    assert store.start_unlocked([lost, kept]) == {kept.id}
+    assert store.start([lost, kept]) == [kept]
     assert store.finish([lost]) == (False, False)
     assert store.finish([kept], lost) == (True, False)
     assert Delivery.objects.values().get(pk=lost.id) == taken

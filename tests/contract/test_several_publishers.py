@@ -10,8 +10,8 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.registry import publisher_for
@@ -130,7 +130,7 @@ def test_a_failing_message_blocks_its_aggregate_at_that_publisher_only(brokers, 
     assert drain_later().dead == 1
     assert (a.confirmed, to("a").dead().get().attempts) == (passed, 2)
     a.answers = {}
-    changes.requeue(to("a"))
+    store_for().requeue(to("a"))
     Relay().drain()
     assert (a.confirmed, b.confirmed) == ([2, 1] if passed else [1, 2], [1, 2])
 
@@ -159,7 +159,7 @@ def test_a_message_without_a_queue_waits_for_the_unroutable_timeout(brokers):
     assert to("a").open().get().attempts == 0
     to("a").update(unroutable_since=DatabaseNow() - timedelta(days=2))
     assert drain_later().dead == 1
-    changes.requeue(to("a"))
+    store_for().requeue(to("a"))
     assert Relay().drain().retried == 1
 
 

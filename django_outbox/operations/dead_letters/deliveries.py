@@ -12,8 +12,8 @@ from django.db.models import Count, Max
 
 from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit
 from django_outbox.databases.clock import as_utc
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
 from django_outbox.models import (
@@ -134,9 +134,9 @@ class DeadDeliveries:
                 break
             chunk = Delivery.objects.using(self.alias).dead().filter(id__in=ids)
             if decision is Decision.REQUEUE:
-                visit.requeued += changes.requeue(chunk)
+                visit.requeued += store_for(self.alias).requeue(chunk)
             elif decision is Decision.DISCARD:
-                visit.discarded += changes.discard(chunk, discard_line(reason))
+                visit.discarded += store_for(self.alias).discard(chunk, discard_line(reason))
             last, visit.total, visit.seen = ids[-1], visit.total + len(ids), visit.seen + len(ids)
             visit.last = last
             progress(visit.seen)

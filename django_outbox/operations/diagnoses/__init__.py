@@ -31,6 +31,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.missing_key,
     consuming.consumer_failing,
     publishing.too_old,
+    consuming.unknown_to_workers,
     consuming.consumer_behind,
     publishing.relay_missing,
     consuming.consumer_missing,

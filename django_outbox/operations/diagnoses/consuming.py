@@ -154,6 +154,30 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
 
 
+def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each consumer whose deliveries wait for a worker with newer code."""
+    for row in _with_backlog(stats):
+        if count := row.unknown_to_workers:
+            summary = ngettext(
+                "%(number)s message for '%(name)s' has a topic, task or version that its worker does not know.",
+                "%(number)s messages for '%(name)s' have a topic, task or version that their worker does not know.",
+                count.number,
+            )
+            advice = _(
+                "Start workers with the code that handles them. They use no attempts, and are dead after"
+                " UNROUTABLE_TIMEOUT. If no code will handle them, run manage.py outbox_discard --consumer"
+                " %s --status pending with a filter such as --topic."
+            )
+            yield Diagnosis(
+                "unknown_to_workers",
+                Level.WARNING,
+                row.name,
+                summary % {"name": row.name, "number": count},
+                advice % row.name,
+                _processes(),
+            )
+
+
 def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each queue, consumer or publisher that is slow or stuck although a process serves it.
 

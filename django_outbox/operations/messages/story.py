@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Any, Final
 
 from django.db import Error as DatabaseError
 from django.db.models import Case, TextChoices, When
@@ -24,6 +24,7 @@ from django_outbox.databases import alias_for
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
@@ -127,10 +128,10 @@ def story_of(row: OutboxMessage, alias: str) -> Story:
 
     ``row`` must have been loaded from the database ``alias`` through ``with_state()``.
     """
-    message, now = as_received(row), row.clock  # type: ignore[attr-defined]  # annotated
+    message = as_received(row)
     deliveries = _deliveries(row, alias)
     known = {
-        (each.destination.kind, each.destination.name): _of_delivery(each, now)
+        (each.destination.kind, each.destination.name): _of_delivery(each)
         for each in deliveries[:MAX_DELIVERIES]
     }
     failures: dict[str, StoredFailure] = {}
@@ -164,24 +165,25 @@ def _deliveries(row: OutboxMessage, alias: str) -> list[Delivery]:
         default=1,
     )
     rows = Delivery.objects.using(alias).filter(message_id=row.message_id)
+    rows = rows.annotate(state=State.among(*State))
     return list(rows.select_related("destination").order_by(rank, "id")[: MAX_DELIVERIES + 1])
 
 
-def _of_delivery(delivery: Delivery, now: datetime) -> Receiver:
+def _of_delivery(delivery: Any) -> Receiver:
+    """Describe a delivery that is annotated with its ``state``."""
     destination, due = delivery.destination, None
-    if delivery.status == DeliveryStatus.DONE:
-        done = {"publisher": Progress.PUBLISHED, "consumer": Progress.HANDLED}
-        progress = done.get(destination.kind, Progress.DELIVERED)
-    elif delivery.status != DeliveryStatus.PENDING:
-        progress = Progress(delivery.status)
-    elif delivery.is_running and delivery.lease_expires_at and delivery.lease_expires_at > now:
-        progress = Progress.RUNNING
-    elif is_parked_time(delivery.available_at):
-        progress = Progress.PAUSED
-    else:
-        untried = Progress.POSTPONED if delivery.last_error else Progress.WAITING
-        progress = Progress.RETRYING if delivery.attempts else untried
-        due = max(delivery.available_at, destination.not_before or delivery.available_at)
+    match State(delivery.state):
+        case State.DONE:
+            done = {"publisher": Progress.PUBLISHED, "consumer": Progress.HANDLED}
+            progress = done.get(destination.kind, Progress.DELIVERED)
+        case State.STARTED:
+            progress = Progress.RUNNING
+        case State.BLOCKED | State.PAUSED | State.DEAD | State.DISCARDED as state:
+            progress = Progress(state)
+        case _:
+            untried = Progress.POSTPONED if delivery.last_error else Progress.WAITING
+            progress = Progress.RETRYING if delivery.attempts else untried
+            due = max(delivery.available_at, destination.not_before or delivery.available_at)
     return Receiver(
         destination.kind,
         destination.name,

@@ -11,7 +11,7 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from importlib.util import find_spec
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django.core.signals import setting_changed
 from django.db import connections
@@ -20,14 +20,14 @@ from django.db.models import BooleanField, Case, Q, QuerySet, When
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import Group, grouped_parts
-from django_outbox.databases.clock import DatabaseNow, as_moment
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases.clock import as_moment
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count
-from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
+from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers
@@ -59,7 +59,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
     deliveries = Delivery.objects.using(alias)
     own = [deliveries.filter(destination_id=pk) for pk, _, _ in destinations]
     pending = _by_destination(
-        [_pending(each) for each in own], ("is_due", "was_tried", "is_paused"), "available_at"
+        [_pending(each) for each in own], ("state", "was_tried", "is_unknown"), "available_at"
     )
     # The index alone answers the count. The causes need the rows, so only the latest are read.
     dead = _by_destination([_dead(each, figures.COUNTED + 1) for each in own], (), "id")
@@ -72,10 +72,13 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
     rows = []
     for pk, kind, name in destinations:
         is_capped = sum(group.number for group in pending[pk]) > figures.COUNTED
-        due = [group for group in pending[pk] if group.key[1]]
-        waiting = [*(group for group in due if not group.key[2]), *blocked[pk]]
-        waiting += [group for group in pending[pk] if group.key[3]]
-        retrying = [group for group in pending[pk] if group.key[2] and not group.key[3]]
+        groups = [
+            _Pending(State(each.key[1]), each.key[2], each.key[3], each) for each in pending[pk]
+        ]
+        due = [each.group for each in groups if each.state in (State.DUE, State.CLAIMED)]
+        retrying = [each.group for each in groups if each.is_retrying]
+        waiting = [*(each.group for each in groups if each.is_backlog), *blocked[pk]]
+        unknown = [each.group for each in groups if each.is_unknown and kind == CONSUMER]
         dead_number = sum(group.number for group in dead[pk])
         rows.append(
             FlowRow(
@@ -85,6 +88,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
                 backlog=_count(waiting, is_capped or (is_cut and bool(pending[pk] or dead[pk]))),
                 oldest=_age(due, stats.taken_at, alias),
                 retrying=_count(retrying, is_capped),
+                unknown_to_workers=_count(unknown, is_capped) if unknown else None,
                 dead=_count(dead[pk], dead_number > figures.COUNTED),
                 dead_cause=causes[pk][0].key[1] if causes[pk] else "",
                 attached=len(stats.relays_alive) if kind == PUBLISHER else None,
@@ -93,20 +97,38 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
     return rows
 
 
+class _Pending(NamedTuple):
+    """The pending deliveries of one destination that have the same state."""
+
+    state: State
+    was_tried: bool
+    is_unknown: bool
+    group: Group
+
+    @property
+    def is_retrying(self) -> bool:
+        """Return whether they count as retrying, which they do also once the retry is due."""
+        return self.was_tried and self.state is not State.PAUSED
+
+    @property
+    def is_backlog(self) -> bool:
+        """Return whether they count as backlog, which those that are not due yet do not."""
+        return not self.is_retrying and self.state is not State.POSTPONED
+
+
 def _pending(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
     def flag(condition: Q) -> Case:
         return Case(When(condition, then=True), default=False, output_field=BooleanField())
 
     # A delivery whose handler is running no longer waits. One that a worker has only prefetched does.
-    rows = deliveries.filter(
-        Q(is_running=False) | Q(lease_expires_at__lte=DatabaseNow()), status=DeliveryStatus.PENDING
-    )
+    rows = deliveries.filter(~State.STARTED.condition, status=DeliveryStatus.PENDING)
+    states = (State.DUE, State.CLAIMED, State.PAUSED, State.RETRYING)
     rows = rows.order_by("queue", "niceness", "available_at").annotate(
-        is_due=flag(Q(available_at__lte=DatabaseNow())),
+        state=State.among(*states, default=State.POSTPONED),
         was_tried=flag(Q(attempts__gt=0)),
-        is_paused=flag(is_parked()),
+        is_unknown=flag(Q(unroutable_since__isnull=False)),
     )
-    columns = ("destination_id", "available_at", "is_due", "was_tried", "is_paused")
+    columns = ("destination_id", "available_at", "state", "was_tried", "is_unknown")
     first: QuerySet[Any, Any] = rows.values(*columns)[: figures.COUNTED + 1]
     return first
 

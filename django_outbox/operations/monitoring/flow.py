@@ -139,6 +139,8 @@ class FlowRow:
     Possible causes are handlers that hang or fail, and no process running.
     """
     retrying: Count | None = None
+    unknown_to_workers: Count | None = None
+    """How many of the waiting deliveries have a topic, task or version that their worker did not know."""
     dead: Count | None = None
     dead_letter_queue: str = ""
     dead_cause: str = ""

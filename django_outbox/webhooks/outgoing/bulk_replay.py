@@ -15,7 +15,7 @@ from django.utils.translation import gettext, ngettext
 from django_outbox.admin.bulk import BulkAction
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_utc
-from django_outbox.deliveries import changes
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.bulk import Step
@@ -97,12 +97,12 @@ class BulkReplay(BulkAction):
 
         def reopen(ids: list[int]) -> None:
             with database.transaction():
-                changed = changes.reset(wanted.filter(id__in=ids))
+                changed = store_for().reset(wanted.filter(id__in=ids))
                 step.record(changed, after=ids[-1], first=step.plan.get("first", ids[0]))
 
         while ids := list(ordered.filter(id__gt=step.plan["after"])[:CHUNK]):
             database.retrying(partial(reopen, ids))
-            changes.unblock(Delivery.objects.using(database.alias).filter(id__in=ids))
+            store_for().unblock_after(Delivery.objects.using(database.alias).filter(id__in=ids))
             if len(ids) == CHUNK and not step.seconds_left:
                 return False
         return True

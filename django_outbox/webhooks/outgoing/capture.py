@@ -13,9 +13,12 @@ from typing import Any, Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.claims import Lease
-from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
+from django_outbox.pauses.state import PauseWatch
 from django_outbox.webhooks.outgoing.declarations import declared_events
 from django_outbox.webhooks.outgoing.models import EndpointState
 from django_outbox.webhooks.outgoing.payloads import body_builder
@@ -58,6 +61,11 @@ def capture(published: Sequence[Message]) -> list[CapturedWebhook]:
     create_deliveries(published)
     store, schedule = store_for(), Schedule()
     lease, captured = Lease.new(timedelta(hours=1), "drain"), list[CapturedWebhook]()
+    pauses = PauseWatch(store.database.alias)
+    pauses.current()
+    gate = DeliveryGate(store, pauses)
+    while gate.catch_up():
+        pass
     schedule.sweep()  # A test's transaction never commits, so the endpoint functions have marked nothing.
     ids = list(schedule.due().values_list("pk", flat=True))
     targets, errors = read_targets(schedule.acquire(ids, lease).order_by("pk"))
@@ -67,14 +75,16 @@ def capture(published: Sequence[Message]) -> list[CapturedWebhook]:
         if target.state == EndpointState.DISABLED:
             record_missed(store, target.id)
         else:
-            captured += _deliver(store, target, lease)
+            captured += _deliver(store, gate, target, lease)
     schedule.release(dict.fromkeys(ids, 0.0), lease)
     return captured
 
 
-def _deliver(store: DeliveryStore, target: Target, lease: Lease) -> Iterator[CapturedWebhook]:
+def _deliver(
+    store: DeliveryStore, gate: DeliveryGate, target: Target, lease: Lease
+) -> Iterator[CapturedWebhook]:
     build, now = body_builder(target.personal_fields), time.time()
-    while claimed := _claim(store, target, lease):
+    while claimed := _claim(store, gate, target, lease):
         for message in filter(None, (each.message for each in claimed)):
             body = build(message)
             headers = target.headers_for(str(message.id), now, body)
@@ -82,7 +92,10 @@ def _deliver(store: DeliveryStore, target: Target, lease: Lease) -> Iterator[Cap
         record(store, [Sent(target, each, Result(now, 0.0, 200)) for each in claimed], {target.id})
 
 
-def _claim(store: DeliveryStore, target: Target, lease: Lease) -> list[ClaimedDelivery]:
+def _claim(
+    store: DeliveryStore, gate: DeliveryGate, target: Target, lease: Lease
+) -> list[ClaimedDelivery]:
     store.unblock(target.id)
     lane = Lane(target.id, "", "", 0, 0.0)
-    return store.claim(lane, _ROWS, outbox_settings().batch_bytes, lease)
+    claimed = gate.claim_unpaused(lane, _ROWS, outbox_settings().batch_bytes, lease)
+    return gate.start(claimed, is_counted=False)

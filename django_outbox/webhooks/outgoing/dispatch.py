@@ -16,7 +16,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Final, NamedTuple
 
-from django_outbox.deliveries.store import ClaimedDelivery
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.webhooks.conf import WebhookSettings
 from django_outbox.webhooks.outgoing.client import KEEP_ALIVE, Client
 from django_outbox.webhooks.outgoing.policy import Result, endpoint_wait

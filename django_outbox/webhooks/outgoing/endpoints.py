@@ -24,7 +24,6 @@ from django.utils.translation import gettext
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import opened_values
@@ -241,7 +240,7 @@ def send_test_event(endpoint: Endpoint) -> UUID:
             published_at=DatabaseNow(),
         )
         delivery = new_delivery(endpoint.pk, message, is_ordered=False)
-        Delivery.objects.using(outbox_alias()).create(**delivery._asdict())
+        store_for().add(delivery)
     return message.id
 
 
@@ -256,10 +255,9 @@ def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
     """
     delivery = _deliveries(endpoint).filter(message_id=message_id)
     with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED):
-        if changes.reset(delivery):
+        if store_for().reset(delivery):
             return True
-        # A leased delivery is about to be sent, and its sender would have to wait for the lock.
-        delivery.open().filter(lease_token=None).update(available_at=DatabaseNow())
+        store_for().retry_now(delivery)
         return bool(delivery.exists())
 
 
@@ -285,7 +283,7 @@ def replay_events(
     """
     deliveries = replayable(endpoint, since=since, until=until, include_delivered=include_delivered)
     with replaying_to(endpoint):
-        return changes.reset(deliveries)
+        return store_for().reset(deliveries)
 
 
 def replayable(

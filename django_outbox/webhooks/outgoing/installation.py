@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import QuerySet
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import settings_problems
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.lifecycle import may_be_pruned
 from django_outbox.deliveries.runners import Runner, register_runner
 from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.models import Delivery, OutboxMessage, Status
+from django_outbox.models import Delivery
 from django_outbox.operations.audit import name_actions
 from django_outbox.operations.monitoring.extensions import add_extension
 from django_outbox.operations.prune import register_expired
@@ -76,12 +77,6 @@ def _expired_deliveries(alias: str) -> QuerySet[Delivery] | None:
     """
     if not has_table(Attempt, alias):
         return None
-    # A relay may publish such a message again, and would then recreate a deleted delivery.
-    may_repeat = OutboxMessage.objects.filter(
-        message_id=OuterRef("message_id"), status__in=(Status.PENDING, Status.DEAD)
-    )
-    missed = (
-        Delivery.objects.using(alias).dead().filter(~Exists(may_repeat), destination__kind=KIND)
-    )
+    missed = Delivery.objects.using(alias).dead().filter(may_be_pruned(), destination__kind=KIND)
     oldest = DatabaseNow() - webhook_settings().replay_retention
     return missed.filter(finished_at__lt=oldest).order_by("finished_at")

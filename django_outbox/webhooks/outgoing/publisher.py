@@ -14,7 +14,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.fan_out import fan_out_alias, ordering_key
-from django_outbox.deliveries.store import NewDelivery
+from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message

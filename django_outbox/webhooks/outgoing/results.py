@@ -8,11 +8,12 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, fields
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Case, F, When
+from django.db.models import F
 
 from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.attempts import AttemptRecord, log_attempts
@@ -61,8 +62,6 @@ def record(store: DeliveryStore, sent: Sequence[Sent], unhealthy: set[int]) -> l
             database.walk_indexes(cursor)
             if succeeded:
                 store.finish(succeeded)
-            if failed:
-                store.start([each.delivery for each in failed])
             for each in failed:
                 _settle_failure(store, each)
             log_attempts(database, cursor, attempts)
@@ -72,32 +71,30 @@ def record(store: DeliveryStore, sent: Sequence[Sent], unhealthy: set[int]) -> l
     return attempts
 
 
-def record_missed(store: DeliveryStore, endpoint_id: int) -> None:
+def record_missed(store: DeliveryStore, endpoint_id: int) -> bool:
     """Mark one batch of a disabled endpoint's pending and blocked deliveries as dead.
 
-    They are then sent only if somebody replays them. A large backlog needs several calls.
+    They are then sent only if somebody replays them. A large backlog needs several calls. Return
+    False if all of the batch was skipped because other transactions have locked it.
     """
     database = store.database
     deliveries = Delivery.objects.using(database.alias)
     blocked = deliveries.blocked().filter(destination_id=endpoint_id, ordering_key__isnull=False)
 
-    def write() -> None:
+    def write() -> bool:
         with database.transaction() as cursor:
             database.walk_indexes(cursor)
-            for rows in (blocked, pending_deliveries(endpoint_id).using(database.alias)):
-                ids = list(rows.values_list("id", flat=True)[:ROWS_PER_STATEMENT])
-                deliveries.open().filter(id__in=ids).update(
-                    status=DeliveryStatus.DEAD,
-                    finished_at=DatabaseNow(),
-                    last_error=MISSED,
-                    may_unblock=Case(When(ordering_key=None, then=False), default=True),
-                    lease_token=None,
-                    lease_expires_at=None,
-                )
+            ids = [
+                row_id
+                for rows in (blocked, pending_deliveries(endpoint_id).using(database.alias))
+                for row_id in rows.values_list("id", flat=True)[:ROWS_PER_STATEMENT]
+            ]
+            return not ids or store.mark_dead(store.unlocked(ids), MISSED) > 0
 
-    database.retrying(write)
+    is_progress = database.retrying(write)
     while store.unblock(endpoint_id):
         pass
+    return is_progress
 
 
 def record_unreadable(store: DeliveryStore, ids: Collection[int]) -> None:

@@ -23,10 +23,11 @@ from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.base import WorkListener, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.errors import is_transient
-from django_outbox.deliveries.store import ClaimedDelivery
+from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
+from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.signals import notify, webhooks_attempted
 from django_outbox.transports.base import Stop
 from django_outbox.webhooks.conf import webhook_settings
@@ -86,8 +87,11 @@ class Sender:
         duration = timedelta(seconds=self._settings.timeout + self._slack)
         self._lease = Lease.new(duration, f"{socket.gethostname()}:{os.getpid()}")
         self._turns: dict[int, Turn] = {}
+        self._locked_until: dict[int, float] = {}
+        """When to look again at each disabled endpoint whose deliveries were locked, by its id."""
         self._unrecorded: list[Sent] = []
-        self._unreleased: list[ClaimedDelivery] = []
+        self._pauses = PauseWatch(self._database.alias)
+        self._gate = DeliveryGate(self._store, self._pauses)
         self._look_at = self._watch_at = self._renew_at = self._sweep_at = 0.0
         self._poll = 0.0
         self._is_idle = self._until_empty = False
@@ -132,7 +136,7 @@ class Sender:
         try:
             self._record()
             self._keep_leases()
-            self._halt(everything=is_stopping)
+            self._halt(everything=is_stopping or self._have_pauses_changed())
             self._refill(list(self._turns.values()))
             self._release()
             if not is_stopping:
@@ -209,6 +213,18 @@ class Sender:
         if is_renewing:
             self._renew_at = now + self._slack / 3
 
+    def _have_pauses_changed(self) -> bool:
+        """Return whether topics were paused or resumed, and make restored deliveries be found."""
+        if not self._turns and monotonic() < self._look_at:
+            return False
+        before, paused = self._pauses.paused, self._pauses.current()
+        has_changed = (before.topics, before.topic_pauses) != (paused.topics, paused.topic_pauses)
+        while self._gate.catch_up():
+            self._look_at = self._sweep_at = 0.0
+        if has_changed:
+            self._look_at = self._sweep_at = 0.0
+        return has_changed
+
     def _halt(self, *, everything: bool) -> None:
         """Stop starting requests to some endpoints, and release their claimed but unsent deliveries.
 
@@ -224,10 +240,8 @@ class Sender:
                 or turn.channel.not_before > now + _SHORT_WAIT
                 or (is_full and now > turn.began_at + _FAIR_TURN)
             ):
-                self._unreleased += turn.take_back()
-        for chunk in chunks(self._unreleased):
-            self._store.release(chunk)
-        self._unreleased = []
+                self._gate.give_up(turn.take_back())
+        self._gate.release()
 
     def _refill(self, turns: list[Turn]) -> None:
         for turn in turns:
@@ -261,6 +275,8 @@ class Sender:
         due, has_more = self._choose()
         shortest, longest = (each.total_seconds() for each in self._outbox.poll_interval)
         self._poll = shortest if due else min(max(2 * self._poll, shortest), longest)
+        if self._pauses.paused.topic_pauses or self._gate.is_behind:
+            self._poll = min(self._poll, INTERVAL)  # The end of a pause or a lock wakes nobody.
         self._look_at = 0.0 if has_more else now + self._poll
         self._is_idle = not due and not self._turns
         if due:
@@ -274,7 +290,9 @@ class Sender:
         # Half of the sender is reserved for endpoints whose last request succeeded.
         failing = sum(turn.channel.failures > 0 for turn in self._turns.values())
         for_failing = self._settings.concurrency // 2 - failing
-        due = self._schedule.due().exclude(pk__in=list(self._turns))
+        now = monotonic()
+        self._locked_until = {pk: until for pk, until in self._locked_until.items() if until > now}
+        due = self._schedule.due().exclude(pk__in=[*self._turns, *self._locked_until])
         if for_failing <= 0:
             due = due.filter(failures=0)
         found, chosen = list(due.values_list("pk", "failures")[:room]), []
@@ -308,13 +326,13 @@ class Sender:
         turns = []
         for target in targets:
             if target.state == EndpointState.ACTIVE:
-                turn = self._turns[target.id] = Turn(self._store, self._lease, target)
+                turn = self._turns[target.id] = Turn(self._store, self._gate, self._lease, target)
                 turn.channel.send_until = leased_at + self._slack
                 turns.append(turn)
                 continue
             waits[target.id] = self._look_at = 0.0
-            if target.state == EndpointState.DISABLED:
-                record_missed(self._store, target.id)
+            if target.state == EndpointState.DISABLED and not record_missed(self._store, target.id):
+                self._locked_until[target.id] = monotonic() + INTERVAL
         self._refill(turns)
         if waits:
             self._schedule.release(waits, self._lease)

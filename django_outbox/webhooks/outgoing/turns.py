@@ -12,7 +12,9 @@ from time import monotonic
 from typing import Final
 
 from django_outbox.databases.claims import Lease
-from django_outbox.deliveries.store import ClaimedDelivery, DeliveryStore, Lane
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, KeyDestroyed
 from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.logs import class_name
@@ -41,7 +43,9 @@ class Turn:
     deliveries.
     """
 
-    def __init__(self, store: DeliveryStore, lease: Lease, target: Target) -> None:
+    def __init__(
+        self, store: DeliveryStore, gate: DeliveryGate, lease: Lease, target: Target
+    ) -> None:
         self.target, self.channel = target, Channel(target)
         self.began_at = monotonic()
         self.held: dict[int, ClaimedDelivery] = {}
@@ -49,7 +53,7 @@ class Turn:
         self.has_claimed = False
         self.is_unhealthy = target.is_failing or target.last_error != ""
         """Whether the endpoint's row may record failures, which a success has to clear."""
-        self._store, self._lease = store, lease
+        self._store, self._gate, self._lease = store, gate, lease
         self._build = body_builder(target.personal_fields)
         self._batch = 1 if target.failures else _FIRST_BATCH
         self._claimed_at = self.began_at
@@ -70,11 +74,14 @@ class Turn:
             self._may_unblock, self._is_drained = True, False
 
     def take_back(self) -> list[ClaimedDelivery]:
-        """Start no more requests to the endpoint, and return the claimed deliveries not yet started.
+        """Start no more requests to the endpoint, and return the deliveries that were not sent.
 
         The caller has to release them.
         """
-        return [self.held.pop(job.delivery.id) for job in self.channel.take_back()]
+        unsent = [self.held.pop(job.delivery.id) for job in self.channel.take_back()]
+        for each in unsent:
+            each.may_have_run = False
+        return unsent
 
     def refill(self) -> None:
         """Claim more of the endpoint's deliveries if its queue of requests is running low."""
@@ -90,7 +97,8 @@ class Turn:
         self.has_claimed |= bool(claimed)
         self._claimed_at, self._is_drained = monotonic(), len(claimed) < rows
         self.channel.low_water = 0 if self._is_drained else rows // 2
-        for delivery in claimed:
+        # The requests run in a thread that has no database, so the deliveries are started here.
+        for delivery in self._gate.start(claimed, is_counted=False):
             if delivery.id not in self.held and (job := self._job(delivery)):
                 self.held[delivery.id] = delivery
                 self.channel.queue.append(job)
@@ -120,7 +128,7 @@ class Turn:
 
     def _claim(self, rows: int) -> list[ClaimedDelivery]:
         lane = Lane(self.target.id, "", "", 0, 0.0)
-        return self._store.claim(lane, rows, _BATCH_BYTES, self._lease)
+        return self._gate.claim_unpaused(lane, rows, _BATCH_BYTES, self._lease)
 
     def _unblock(self) -> None:
         while self._store.unblock(self.target.id):

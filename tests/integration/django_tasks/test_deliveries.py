@@ -15,7 +15,6 @@ from django.utils import timezone
 
 from django_outbox import Cancellation, KeyOutcome, Replace, cancel
 from django_outbox.databases.claims import Lease
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.vendors import store_for
@@ -97,6 +96,8 @@ def test_a_task_costs_one_transaction_and_two_statements():
     with CaptureQueriesContext(connection) as queries:
         call_command("outbox_consume", "--once")
     statements = [each["sql"] for each in queries]
+    # A new worker first looks for deliveries that a pause has left behind.
+    del statements[: statements.index("COMMIT") + 1]
     assert statements.count("COMMIT") == 5
     # BEGIN, the inbox row, the task's two queries, its result with the settle, and COMMIT.
     first, last = statements.index("BEGIN"), len(statements) - statements[::-1].index("COMMIT")
@@ -194,7 +195,7 @@ def test_a_failing_task_is_ready_then_failed_and_ready_again_after_a_requeue():
     assert (refreshed(result).status, result.attempts) == (FAILED, 2)
     assert [each.exception_class for each in result.errors] == [tasks.Refused] * 2
     assert (finished, booked()) == ([FAILED], [])
-    changes.requeue(Delivery.objects.using("default"))
+    store_for().requeue(Delivery.objects.using("default"))
     assert refreshed(result).status == READY
 
 
@@ -219,7 +220,7 @@ def test_a_task_whose_only_attempt_crashed_has_failed(outbox_settings):
 def test_a_non_atomic_task_runs_without_a_transaction_and_only_once():
     result = tasks.charge.enqueue("ledger")
     consume()
-    changes.reset(Delivery.objects.using("default"))
+    store_for().reset(Delivery.objects.using("default"))
     consume()
     assert (refreshed(result).return_value, booked()) == (False, [0])
     assert ProcessedMessage.objects.count() == 1

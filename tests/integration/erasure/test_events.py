@@ -22,8 +22,8 @@ from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, Processed
 from django_outbox.consumers.registry import consumer_named
 from django_outbox.contrib import prometheus
-from django_outbox.deliveries import changes
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption import Erased, erase
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.jwe import member_subject_key
@@ -198,7 +198,7 @@ def test_a_dead_delivery_is_unreadable_when_it_is_requeued(outbox_settings):
         deliveries.consume("--skip-checks")
     assert deliveries.states("clinic.store") == [("dead", 1)]
     erase(("patient", ada.uid))
-    changes.requeue(Delivery.objects.all())
+    store_for().requeue(Delivery.objects.all())
     deliveries.consume("--skip-checks")
     assert seen == ["'Ada'", "<erased>"]
     assert (deliveries.states("clinic.store")[0][0], Visit.objects.count()) == ("done", 0)

@@ -1,0 +1,726 @@
+"""The life cycle of a delivery: its states, and every change between them.
+
+::
+
+    blocked -> due -> claimed -> started -> done
+                ^        |          |-----> retrying or postponed -> due
+                |--------'          '-----> dead -> due (requeue)
+
+Workers, relays that forward and webhook senders choose what to claim next, but only this module
+changes a delivery. It keeps these rules:
+
+- A loop calls ``start()`` before it hands a message to anybody. Only a delivery that has never
+  started can be cancelled, or can make ``Unique`` drop a newer message.
+- A loop changes a delivery only while it has the lease token. Every change by somebody else
+  removes the token.
+- A project's transaction may lock a delivery that has not started, for as long as it likes. Loops
+  skip such a row instead of waiting, so "no row was changed" never means "no row is left".
+- Of the unfinished deliveries with the same destination and *ordering key*, which is a hash of the
+  message's aggregate, at most one is pending and the others are blocked.
+
+Finishing a delivery does not update the next one, because it happens in the handler's transaction.
+It sets ``may_unblock`` on its own row instead, and the next claim calls ``unblock``. Both
+``unblock`` and ``insert`` lock the destination's row. So if a delivery is inserted
+while the previous one is being finished, at least one of the two methods sees both.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from enum import StrEnum, auto
+from functools import partial
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from django.db.backends.utils import CursorWrapper
+from django.db.models import Case, CharField, Exists, OuterRef, Q, QuerySet, TextField, Value, When
+from django.db.models.functions import Concat
+
+from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
+from django_outbox.databases.claims import Lease, _storable
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.parking import is_parked, shifted
+from django_outbox.deliveries.table import FROM_DELIVERY, DeliveryTable, NewDelivery, Statement
+from django_outbox.messages import Message
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.pauses.state import is_movable, lock_matching, locked_pauses
+from django_outbox.routing import TopicSelection, pattern_regex
+
+# The states.
+
+_OPEN_STATUSES: Final = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
+_OPEN: Final = Q(status__in=_OPEN_STATUSES)
+_LEASED: Final = Q(lease_expires_at__gt=DatabaseNow())
+_FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
+_NEVER_STARTED: Final = _OPEN & Q(started_at=None)
+_NOT_RUNNING: Final = _OPEN & (Q(is_running=False) | _FREE)
+_BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+
+
+class State(StrEnum):
+    """The state of a delivery. Each delivery is in exactly one, according to the database's clock."""
+
+    BLOCKED = auto()
+    """It waits for an earlier delivery of its aggregate."""
+    PAUSED = auto()
+    """It would be due, but a loop has found that its topic is paused."""
+    DUE = auto()
+    CLAIMED = auto()
+    STARTED = auto()
+    RETRYING = auto()
+    """It is due later, and has used at least one attempt."""
+    POSTPONED = auto()
+    """It is due later, and has used no attempt."""
+    DONE = auto()
+    DEAD = auto()
+    DISCARDED = auto()
+
+    @property
+    def condition(self) -> Q:
+        """Return a filter for the deliveries in this state."""
+        pending = Q(_FREE, status=DeliveryStatus.PENDING)
+        match self:
+            case State.BLOCKED:
+                return Q(_FREE, status=DeliveryStatus.BLOCKED)
+            case State.PAUSED:
+                return pending & is_parked()
+            case State.DUE:
+                return pending & Q(available_at__lte=DatabaseNow())
+            case State.CLAIMED | State.STARTED:
+                return Q(_OPEN, _LEASED, is_running=self is State.STARTED)
+            case State.RETRYING | State.POSTPONED:
+                attempts = Q(attempts=0) if self is State.POSTPONED else Q(attempts__gt=0)
+                return Q(pending, ~is_parked(), attempts, available_at__gt=DatabaseNow())
+            case _:
+                return Q(status=self.value)
+
+    @classmethod
+    def among(cls, *states: State, default: str = "") -> Case:
+        """Return an expression for a delivery's state, or ``default`` if it is not one of these."""
+        cases = [When(each.condition, then=Value(each.value)) for each in states]
+        return Case(*cases, default=Value(str(default)), output_field=CharField())
+
+
+def is_discardable() -> Q:
+    """Return a filter for the deliveries that ``Lifecycle.discard()`` changes."""
+    return State.DEAD.condition | _NOT_RUNNING
+
+
+def is_waiting_for_retry() -> Q:
+    """Return a filter for the deliveries that ``Lifecycle.retry_now()`` changes."""
+    return State.RETRYING.condition | State.POSTPONED.condition
+
+
+def may_be_pruned() -> Q:
+    """Return a filter that excludes the finished deliveries which are still needed.
+
+    A relay may publish a pending or dead message again, and would then recreate a deleted delivery.
+    And while one delivery of a message has never started, only the others show that it is too late
+    to cancel the message, or to drop a newer one in its favour.
+    """
+    same = {"message_id": OuterRef("message_id")}
+    may_repeat = OutboxMessage.objects.filter(**same, status__in=(Status.PENDING, Status.DEAD))
+    return Q(~Exists(may_repeat), ~Exists(Delivery.objects.filter(_NEVER_STARTED, **same)))
+
+
+@dataclass(slots=True, eq=False)  # A frozen class is three times slower to create.
+class ClaimedDelivery:
+    """A delivery that a worker, a relay or a webhook sender has leased, together with its message."""
+
+    id: int
+    token: UUID
+    destination_id: int
+    failures: int
+    """The number of failed attempts that were counted before this claim."""
+    ordering_key: int | None
+    blocks_when_dead: bool
+    was_interrupted: bool
+    was_attempted: bool
+    unroutable_for: timedelta | None
+    """For how long no broker or worker has known what to do with the message, or None."""
+    has_successor: bool
+    message: Message | None = field(repr=False)
+    """The message to deliver, or None if it is no longer in the outbox."""
+    is_started: bool = False
+    """Whether the claim has also marked the delivery as started."""
+    may_have_run: bool = False
+    """Whether the handler, publisher or endpoint may have been given the message under this lease.
+
+    ``Lifecycle.start()`` sets this. A loop that is certain of the opposite resets it, and the
+    delivery can then be cancelled again once it has been released.
+    """
+    prepared: Any = field(default=None, repr=False)
+    """The result of ``Consumer.prepare`` for the message, until the handler takes it."""
+
+
+class Moved(NamedTuple):
+    """The result of a change that handles a limited number of rows, and skips locked ones."""
+
+    rows: int
+    is_complete: bool
+    """Whether no row is left. If rows are left although none was moved, they are locked."""
+
+
+# The changes that loops make. They are SQL, because they run for every message.
+
+#: The maximum number of finished deliveries that one ``unblock()`` transaction processes.
+UNBLOCK_ROWS: Final = 1000
+#: The longest retry delay. A longer one is shortened, so that the due time fits every database's
+#: column.
+_LONGEST_DELAY: Final = timedelta(days=36_500)
+#: The SQL assignments that lease a delivery. A row that is still marked as running was left by a
+#: worker that died. Keep their order, because MySQL lets later assignments see earlier ones.
+TAKE: Final = """
+was_interrupted = (was_interrupted OR is_running), is_running = FALSE,
+lease_token = %s, lease_expires_at = {later}, leased_by = %s
+"""
+#: ``TAKE``, and also the assignments of ``START`` for a batch if the condition ``<starts>`` holds.
+TAKE_AND_START: Final = TAKE.replace(
+    "is_running = FALSE",
+    """is_running = <starts>,
+    started_at = coalesce(started_at, CASE WHEN <starts> THEN {now} END),
+    last_attempted_at = CASE WHEN <starts> THEN {now} ELSE last_attempted_at END""",
+)
+_LEASE: Final = f"UPDATE {{table}} {{primary}} SET {TAKE} WHERE {{ids}}"
+START: Final = """
+UPDATE {table} {primary} SET is_running = TRUE, attempts = coalesce(%s, attempts),
+    started_at = coalesce(started_at, {now}), last_attempted_at = {now}
+WHERE {ids} AND lease_token = %s
+"""
+_SETTLED: Final = """
+is_running = FALSE, was_interrupted = FALSE, may_unblock = (ordering_key IS NOT NULL),
+lease_token = NULL, lease_expires_at = NULL
+WHERE {ids} AND lease_token = %s
+"""
+FINISH: Final = f"""
+UPDATE {{table}} {{primary}} SET status = 'done', finished_at = {{now}},
+    attempts = coalesce(%s, attempts + 1), {_SETTLED}
+"""
+#: Remove the mark of a start, unless the two parameters say that the delivery may have run.
+_UNMARK: Final = """
+started_at = CASE WHEN %s THEN started_at END, last_attempted_at = CASE WHEN %s THEN last_attempted_at END
+"""
+_RETRY: Final = f"""
+UPDATE {{table}} {{primary}} SET {_UNMARK}, attempts = %s, last_error = %s, last_cause = %s,
+    available_at = {{later}},
+    unroutable_since = CASE WHEN %s THEN coalesce(unroutable_since, {{now}}) WHEN %s THEN unroutable_since END,
+    {_SETTLED}
+"""
+_END: Final = f"""
+UPDATE {{table}} {{primary}} SET {_UNMARK}, attempts = %s, last_error = %s, last_cause = %s,
+    status = %s, finished_at = {{now}}, {_SETTLED}
+"""
+_RELEASE: Final = f"""
+UPDATE {{table}} {{primary}} SET {_UNMARK}, attempts = %s,
+    is_running = FALSE, lease_token = NULL, lease_expires_at = NULL
+WHERE {{ids}} AND lease_token = %s
+"""
+_EXTEND: Final = (
+    "UPDATE {table} {primary} SET lease_expires_at = {later} WHERE {ids} AND lease_token = %s"
+)
+_HELD: Final = "SELECT id FROM {table} {primary} WHERE {ids} AND lease_token = %s"
+_LOCK_HELD: Final = _HELD + " {for_update}"
+_LOCK_HELD_IF_FREE: Final = _HELD + " {skip_locked}"
+
+#: A query that finds, for each given ordering key, the blocked delivery that no longer has to wait.
+NEXT: Final = """
+SELECT next_id, ordering_key FROM (
+    SELECT anchor.ordering_key, {first_blocked} AS next_id, {first_pending} AS pending_id,
+        {first_dead} AS dead_id
+    FROM {keys} {no_merge}
+) AS state
+WHERE next_id IS NOT NULL AND pending_id IS NULL AND (dead_id IS NULL OR dead_id > next_id)
+"""
+LOCK_DESTINATIONS: Final = "SELECT id FROM {destinations} WHERE {ids} ORDER BY id {for_update}"
+_LOCK_BLOCKED: Final = """
+SELECT id FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
+"""
+_PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
+_FLAGGED: Final = f"""
+SELECT id, ordering_key FROM {{table}} {{unblock_index}} WHERE {{may_unblock}} AND {{of_destination}}
+ORDER BY {{flagged_order}} LIMIT {UNBLOCK_ROWS} {{skip_locked}}
+"""
+_CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
+_INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {on_conflict}"
+
+# The changes that applications and operators make.
+
+#: The column values that each of these changes sets.
+_TAKEN_AWAY: Final[dict[str, Any]] = {
+    "may_unblock": Case(When(ordering_key=None, then=False), default=True),
+    "lease_token": None,
+    "lease_expires_at": None,
+    "is_running": False,
+}
+_ENDED: Final = {**_TAKEN_AWAY, "was_interrupted": False, "finished_at": DatabaseNow()}
+_DUE_NOW: Final = {**_TAKEN_AWAY, "available_at": DatabaseNow(), "unroutable_since": None}
+_REOPENED: Final = {
+    **_DUE_NOW,
+    "status": Case(
+        When(ordering_key=None, then=Value(DeliveryStatus.PENDING.value)),
+        default=Value(DeliveryStatus.BLOCKED.value),
+    ),
+    "attempts": 0,
+    "was_interrupted": False,
+    "finished_at": None,
+}
+
+
+class Lifecycle(DeliveryTable):
+    """Makes every change to the state of the deliveries in one database.
+
+    Inside a transaction, a change is part of it. Methods that take a list of ``ClaimedDelivery``
+    objects expect them to have the same lease.
+
+    Methods that take a queryset skip the deliveries in a state that they do not apply to, and
+    return how many they have changed. Outside a transaction, they commit 1,000 at a time.
+    """
+
+    # Creating deliveries, and keeping them in order.
+
+    def insert(self, rows: Sequence[NewDelivery]) -> None:
+        """Insert the deliveries in this order, and wake the workers if the database can do that.
+
+        A delivery is skipped if it already exists, or if its destination does not.
+        """
+
+        def insert() -> None:
+            with self._transaction() as cursor:
+                known = self._lock_destinations(cursor, {row.destination_id for row in rows})
+                for chunk in chunks([row for row in rows if row.destination_id in known]):
+                    self._insert_chunk(cursor, chunk)
+                if keys := ordering_keys(rows):
+                    self._promote(cursor, keys)
+
+        self.database.retrying(insert)
+
+    def add(self, row: NewDelivery) -> None:
+        """Insert one unordered delivery without locking its destination, for a project's transaction."""
+        self._rows.create(**row._replace(ordering_key=None)._asdict())
+
+    def _insert_chunk(self, cursor: CursorWrapper, rows: Sequence[NewDelivery]) -> None:
+        places = f"({', '.join(['%s'] * (len(NewDelivery._fields) + 1))})"
+        params: list[Any] = []
+        for row in rows:
+            status = "pending" if row.ordering_key is None else "blocked"
+            params += (row.destination_id, row.message_id.hex, *row[2:], status)
+        cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
+
+    def unblock(self, destination_id: int) -> bool:
+        """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
+
+        One call handles a limited number for this destination. Return whether another call is
+        needed.
+        """
+
+        def unblock() -> bool:
+            with self._transaction() as cursor:
+                self._lock_destinations(cursor, [destination_id])
+                cursor.execute(self._sql(_FLAGGED), [destination_id])
+                flagged = cursor.fetchall()
+                if not flagged:
+                    return False
+                keys = {(destination_id, key) for _, key in flagged if key is not None}
+                skipped = self._promote(cursor, keys)
+                if cleared := [row_id for row_id, key in flagged if key not in skipped]:
+                    self._on(cursor, _CLEAR, cleared)
+                return len(flagged) == UNBLOCK_ROWS and bool(cleared)
+
+        return self.database.retrying(unblock)
+
+    def unblock_after(self, deliveries: QuerySet[Delivery]) -> None:
+        """Call ``unblock()`` for the destinations of these deliveries, after a change has committed."""
+        flagged = deliveries.using(self.database.alias).filter(may_unblock=True)
+        for destination_id in sorted(set(flagged.values_list("destination_id", flat=True))):
+            while self.unblock(destination_id):
+                pass
+
+    def _promote(self, cursor: CursorWrapper, keys: Collection[tuple[int, int]]) -> set[int]:
+        """Make the first blocked delivery of each aggregate pending, unless an earlier one still
+        blocks it.
+
+        ``keys`` has (destination id, ordering key) pairs, in which the ordering key is the hash of
+        an aggregate. Return the ordering keys whose delivery was skipped because another
+        transaction has locked it.
+        """
+        cursor.execute(self._sql(NEXT), [json.dumps(list(keys))])
+        wanted: dict[int, int] = dict(cursor.fetchall())
+        if not wanted:
+            return set()
+        # A transaction that cancels a delivery may lock it for a whole request. Do not wait for it,
+        # because the creation of new deliveries waits for this transaction.
+        locked = [row_id for (row_id,) in self._on(cursor, _LOCK_BLOCKED, wanted).fetchall()]
+        if locked:
+            self._on(cursor, _PROMOTE, locked)
+        return {wanted[row_id] for row_id in wanted.keys() - locked}
+
+    def _lock_destinations(self, cursor: CursorWrapper, ids: Collection[int]) -> set[int]:
+        return {row_id for (row_id,) in self._on(cursor, LOCK_DESTINATIONS, ids).fetchall()}
+
+    # What a loop does with its lease.
+
+    def _take(self, cursor: CursorWrapper, ids: Collection[int], lease: Lease) -> None:
+        """Lease the deliveries, which the open transaction has locked."""
+        self._on(cursor, _LEASE, ids, lease.token.hex, lease.seconds, lease.leased_by)
+
+    def start(
+        self, deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True
+    ) -> list[ClaimedDelivery]:
+        """Mark the deliveries as started, and return those that may now be handled or sent.
+
+        A delivery is left out if its lease was lost, or if another transaction has locked it, for
+        example to cancel it. So are the later deliveries of its aggregate. The caller must release
+        those that were left out.
+
+        If there is only one delivery and ``is_counted`` is true, its attempt is counted now, so
+        that it counts even if the process dies. Otherwise, an attempt is counted with its result.
+        """
+        if not deliveries:
+            return []
+        marked = self._mark_started(deliveries, attempt_of(deliveries) if is_counted else None)
+        stopped = set[int | None]()
+        for each in sorted(deliveries, key=lambda each: each.id):
+            if each.id not in marked or each.ordering_key in stopped:
+                marked.discard(each.id)
+                stopped |= {each.ordering_key} - {None}
+            else:
+                each.may_have_run = True
+        return [each for each in deliveries if each.id in marked]
+
+    def _mark_started(self, deliveries: Sequence[ClaimedDelivery], attempt: int | None) -> set[int]:
+        return self._change_unlocked(START, deliveries, attempt)
+
+    def finish(
+        self,
+        deliveries: Sequence[ClaimedDelivery],
+        then_start: ClaimedDelivery | None = None,
+        *,
+        result: Statement | None = None,
+    ) -> tuple[bool, bool]:
+        """Mark the deliveries as done.
+
+        ``then_start`` is a further delivery to mark as started at the same time, which saves a
+        commit. ``result`` is a statement that stores the outcome of a single delivery.
+
+        Return two flags: whether all ``deliveries`` still had their lease, and whether
+        ``then_start`` was marked. If the first is False, a worker must roll the transaction back.
+        """
+        if result:
+            self.execute(result, deliveries[0])
+        is_held = self._change(FINISH, deliveries, attempt_of(deliveries)) == len(deliveries)
+        if not is_held or then_start is None:
+            return is_held, False
+        return True, bool(self._mark_started([then_start], then_start.failures + 1))
+
+    def execute(self, statement: Statement, delivery: ClaimedDelivery) -> None:
+        """Run a statement about the delivery immediately, on this thread's connection."""
+        source = f"FROM {self._words['table']} AS delivery WHERE id = {delivery.id}"
+        with self.database.connection.cursor() as cursor:
+            cursor.execute(statement.sql.replace(FROM_DELIVERY, source), statement.params)
+
+    def retry(
+        self,
+        delivery: ClaimedDelivery,
+        delay: timedelta,
+        failures: int,
+        reason: str,
+        cause: str = "",
+        *,
+        is_unroutable: bool = False,
+    ) -> bool:
+        """Make the delivery due again after ``delay``, and return whether it was changed.
+
+        It is not changed if the lease was lost, or if it has not started and is locked.
+
+        ``failures`` is stored as its total number of attempts, and ``reason`` and ``cause`` as its
+        last error. ``is_unroutable`` says that nobody knew what to do with the message. That starts
+        the time in ``ClaimedDelivery.unroutable_for``, which the next counted attempt resets.
+        """
+        seconds = min(max(delay, timedelta(0)), _LONGEST_DELAY).total_seconds()
+        params = (seconds, is_unroutable, failures == delivery.failures)
+        return self._settle(_RETRY, delivery, failures, _storable(reason), str(cause), *params)
+
+    def end(
+        self,
+        delivery: ClaimedDelivery,
+        status: DeliveryStatus,
+        attempts: int,
+        reason: str,
+        cause: str = "",
+    ) -> bool:
+        """Set the delivery's status to dead or discarded. The rest is as for ``retry()``."""
+        return self._settle(_END, delivery, attempts, _storable(reason), str(cause), status.value)
+
+    def _settle(self, sql: str, delivery: ClaimedDelivery, *params: Any) -> bool:
+        params = (*_keeps_mark(delivery), *params)
+        if delivery.may_have_run:
+            return self.database.retrying(lambda: self._change(sql, [delivery], *params)) == 1
+        return bool(self._change_unlocked(sql, [delivery], *params))
+
+    def release(self, deliveries: Sequence[ClaimedDelivery]) -> list[ClaimedDelivery]:
+        """Give back claimed or started deliveries without counting an attempt, and wake the workers.
+
+        They may have different leases. Return the deliveries that were skipped because another
+        transaction has locked them.
+        """
+        alike = defaultdict[tuple[Any, ...], list[ClaimedDelivery]](list)
+        for each in deliveries:
+            alike[each.token, *_keeps_mark(each), each.failures].append(each)
+        locked: list[ClaimedDelivery] = []
+        for (_, *params), same in alike.items():
+            for chunk in chunks(same):
+                reached = self._change_unlocked(_RELEASE, chunk, *params)
+                if skipped := [each for each in chunk if each.id not in reached]:
+                    held = self.held(skipped)
+                    locked += [each for each in skipped if each.id in held]
+        if len(locked) < len(deliveries):
+            self.wake()
+        return locked
+
+    def extend(self, deliveries: Sequence[ClaimedDelivery], seconds: float) -> None:
+        """Make the lease of the deliveries end this many seconds from now, unless they are locked."""
+        self._change_unlocked(_EXTEND, deliveries, seconds)
+
+    def held(self, deliveries: Sequence[ClaimedDelivery], *, lock: bool = False) -> set[int]:
+        """Return the ids of the deliveries that still belong to the claim which leased them.
+
+        An expired lease counts until another claim takes the delivery. With ``lock``, the rows are
+        locked until the open transaction ends.
+        """
+        with self.database.connection.cursor() as cursor:
+            ids, token = [each.id for each in deliveries], deliveries[0].token.hex
+            self._on(cursor, _LOCK_HELD if lock else _HELD, ids, after=[token])
+            return {row_id for (row_id,) in cursor.fetchall()}
+
+    def _change(self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any) -> int:
+        """Run an UPDATE on the deliveries that still have their lease, and return their number."""
+        with self.database.connection.cursor() as cursor:
+            ids, token = [each.id for each in deliveries], deliveries[0].token.hex
+            return int(self._on(cursor, sql, ids, *params, after=[token]).rowcount)
+
+    def _change_unlocked(
+        self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any
+    ) -> set[int]:
+        """Run an UPDATE on the deliveries that still have their lease and are not locked.
+
+        Return their ids. The method never waits for a lock.
+        """
+        ids, token = [each.id for each in deliveries], [deliveries[0].token.hex]
+
+        def change() -> set[int]:
+            with self._transaction() as cursor:
+                rows = self._on(cursor, _LOCK_HELD_IF_FREE, ids, after=token).fetchall()
+                locked = {row_id for (row_id,) in rows}
+                if locked:
+                    self._on(cursor, sql, locked, *params, after=token)
+                return locked
+
+        return self.database.retrying(change)
+
+    # Pauses. A paused delivery is *parked*: its due time is moved far into the future, so that
+    # claims do not read it. Later deliveries of its aggregate are blocked by it anyway.
+
+    def park(self, lane: Q) -> int:
+        """Park due deliveries of paused topics, and return their number.
+
+        One call inspects only the first 1,000 due deliveries that match ``lane``, which is a filter
+        for one destination, task queue and priority.
+        """
+        database = self.database
+        due = self._rows.filter(lane, is_movable(parks=True)).order_by("available_at", "id")
+
+        def park() -> int:
+            with database.transaction() as cursor, locked_pauses(database) as paused:
+                database.walk_indexes(cursor)
+                first = due.values_list("id", "topic")[:ROWS_PER_STATEMENT]
+                return self._shift(
+                    [pk for pk, topic in first if topic in paused.topics], parks=True
+                )
+
+        return database.retrying(park)
+
+    def parked(self, *, except_for: TopicSelection) -> QuerySet[Delivery]:
+        """Return the parked deliveries, without those whose topic is in ``except_for``."""
+        rows = self._rows.filter(is_parked(), status=DeliveryStatus.PENDING)
+        for pattern, _ in except_for.rules:
+            rows = rows.exclude(topic__regex=pattern_regex(pattern))
+        return rows.order_by("destination_id", "queue", "niceness", "available_at")
+
+    def restore(self, paused: TopicSelection) -> Moved:
+        """Give up to 1,000 parked deliveries their due time back, unless their topic is in ``paused``.
+
+        The caller's transaction must have locked the pauses.
+        """
+        ids = list(self.parked(except_for=paused).values_list("id", flat=True)[:ROWS_PER_STATEMENT])
+        rows = self._shift(ids, parks=False)
+        return Moved(rows, rows == len(ids) < ROWS_PER_STATEMENT)
+
+    def _shift(self, ids: Collection[int], *, parks: bool) -> int:
+        if not ids:
+            return 0
+        rows = lock_matching(self._rows, ids, is_movable(parks=parks))
+        # The time of a pause does not count towards UNROUTABLE_TIMEOUT.
+        return rows.update(available_at=shifted(rows.db, parks=parks), unroutable_since=None)
+
+    # What applications do.
+
+    def is_untouched(self, message_id: UUID, published_at: datetime, *, lock: bool) -> bool:
+        """Return whether a published message has deliveries, all of which can still be cancelled.
+
+        With ``lock``, no loop can start them until the open transaction ends.
+        """
+        rows = self._rows.filter(message_id=message_id)
+        deliveries = list(rows.select_for_update() if lock else rows)
+        return bool(deliveries) and all(
+            each.status in _OPEN_STATUSES
+            and each.started_at is None
+            # A later delivery comes from a replay of a message that was sent in some other way.
+            and each.created_at <= published_at
+            for each in deliveries
+        )
+
+    def cancel(self, message_id: UUID, reason: str) -> int:
+        """Discard the message's deliveries that have never started, and return their number.
+
+        This includes deliveries that a loop has claimed. ``reason`` is stored in ``last_error``.
+        """
+        rows = self._rows.filter(_NEVER_STARTED, message_id=message_id)
+        return rows.update(**_ENDED, status=DeliveryStatus.DISCARDED, last_error=reason)
+
+    # What operators do.
+
+    def requeue(self, deliveries: QuerySet[Delivery]) -> int:
+        """Make dead and discarded deliveries due again, and reset their attempts to 0.
+
+        An ordered delivery is handled before the blocked deliveries of its aggregate, but after one
+        that is already pending.
+        """
+        return self._update(deliveries, State.DEAD.condition | State.DISCARDED.condition, _REOPENED)
+
+    def reset(self, deliveries: QuerySet[Delivery]) -> int:
+        """Requeue done deliveries as well as dead and discarded ones, for a replay.
+
+        A consumer still skips a message that is in its inbox.
+        """
+        return self._update(deliveries, ~_OPEN, _REOPENED)
+
+    def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
+        """Make retrying and postponed deliveries due now. They keep their attempts."""
+        return self._update(deliveries, is_waiting_for_retry(), _DUE_NOW)
+
+    def discard(self, deliveries: QuerySet[Delivery], note: str = "") -> int:
+        """Discard dead deliveries, and unfinished ones that are not running.
+
+        ``note`` is added to ``last_error`` on a line of its own, so it must not contain personal
+        data.
+        """
+        values = {**_ENDED, "status": DeliveryStatus.DISCARDED}
+        if note:
+            values["last_error"] = Case(
+                When(last_error="", then=Value(note)),
+                default=Concat("last_error", Value(f"\n{note}"), output_field=TextField()),
+                output_field=TextField(),
+            )
+        return self._update(deliveries, is_discardable(), values)
+
+    def mark_dead(self, deliveries: QuerySet[Delivery], reason: str, cause: str = "") -> int:
+        """Mark unfinished deliveries as dead without attempting them.
+
+        A handler that is running loses its lease, so its transaction is rolled back.
+        """
+        values = {"status": DeliveryStatus.DEAD, "last_error": reason, "last_cause": str(cause)}
+        return self._update(deliveries, _OPEN, {**_ENDED, **values})
+
+    def unlocked(self, ids: Collection[int]) -> QuerySet[Delivery]:
+        """Lock and return those of these unfinished deliveries that no other transaction has locked.
+
+        A loop narrows a queryset with this, so that it does not wait. A transaction must be open.
+        """
+        return lock_matching(self._rows, ids, _OPEN)
+
+    def delete(self, deliveries: QuerySet[Delivery]) -> int:
+        """Delete done, dead and discarded deliveries. Those that a dead one blocked can proceed.
+
+        Pruning must pass only deliveries that match ``may_be_pruned()``.
+        """
+        count = 0
+        for chunk in self._chunks(deliveries.filter(~_OPEN)):
+            deleted, has_rest = self._delete_unless_awaited(chunk)
+            if has_rest:
+                self.discard(chunk.filter(_BLOCKING))
+                self.unblock_after(chunk)
+                deleted += self._delete_unless_awaited(chunk)[0]
+            count += deleted
+        return count
+
+    def _delete_unless_awaited(self, chunk: QuerySet[Delivery]) -> tuple[int, bool]:
+        """Delete the finished deliveries, except those for which a later one may still be waiting.
+
+        Return the number of deleted rows, and whether any finished delivery was kept.
+        """
+        is_awaited = Case(When(_BLOCKING | Q(may_unblock=True), then=True), default=False)
+        locked = chunk.select_for_update().order_by("id").values_list("id", "status", is_awaited)
+
+        def delete_rows() -> tuple[int, bool]:
+            with self.database.transaction():
+                finished = [row for row in locked.all() if row[1] not in _OPEN_STATUSES]
+                ids = [row_id for row_id, _, awaited in finished if not awaited]
+                self._rows.filter(id__in=ids).only("id").delete()
+            return len(ids), len(ids) < len(finished)
+
+        return self.database.retrying(delete_rows)
+
+    def _update(self, deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) -> int:
+        count = 0
+        for chunk in self._chunks(deliveries.filter(applies)):
+            count += self.database.retrying(partial(chunk.filter(applies).update, **values))
+            # In the caller's transaction this would lock the destination until the commit, so a loop does it.
+            if not self.database.is_in_transaction:
+                self.unblock_after(chunk)
+        if count:
+            self.wake()
+        return count
+
+    def _chunks(self, deliveries: QuerySet[Delivery]) -> Iterator[QuerySet[Delivery]]:
+        """Yield querysets that select the deliveries by id, a limited number at a time."""
+        ids = deliveries.using(self.database.alias).order_by("id").values_list("id", flat=True)
+        last = 0
+        while chunk := list(ids.filter(id__gt=last)[:ROWS_PER_STATEMENT]):
+            yield self._rows.filter(id__in=chunk)
+            if len(chunk) < ROWS_PER_STATEMENT:
+                return
+            last = chunk[-1]
+
+    @property
+    def _rows(self) -> QuerySet[Delivery]:
+        return Delivery.objects.using(self.database.alias)
+
+
+def _keeps_mark(delivery: ClaimedDelivery) -> tuple[bool, bool]:
+    """Return the parameters of ``_UNMARK``."""
+    keeps = delivery.was_attempted or delivery.may_have_run
+    return keeps, keeps
+
+
+def attempt_of(deliveries: Sequence[ClaimedDelivery]) -> int | None:
+    """Return the attempt number to store when these deliveries start or finish.
+
+    For a single delivery, it is its earlier failures plus one. For a batch of several it is None,
+    because no attempt is counted when a batch starts.
+    """
+    return deliveries[0].failures + 1 if len(deliveries) == 1 else None
+
+
+def ordering_keys(rows: Sequence[NewDelivery]) -> list[tuple[int, int]]:
+    """Return the distinct (destination id, ordering key) pairs of the deliveries in ``rows``.
+
+    The ordering key is the hash of a message's aggregate. Unordered deliveries have none, and are
+    left out.
+    """
+    return list(
+        {(row.destination_id, row.ordering_key) for row in rows if row.ordering_key is not None}
+    )

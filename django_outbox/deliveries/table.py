@@ -1,0 +1,159 @@
+"""Run SQL templates on the table of deliveries, in the dialect of one database.
+
+``vendors`` has the words in which the dialects differ.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from django.db.backends.utils import CursorWrapper
+
+from django_outbox.databases import Database
+from django_outbox.databases.base import WorkListener
+from django_outbox.databases.claims import MESSAGE_COLUMNS
+from django_outbox.models import Delivery, Destination
+
+
+class NewDelivery(NamedTuple):
+    """A delivery to be inserted. The fields are named like its columns."""
+
+    destination_id: int
+    message_id: UUID
+    topic: str
+    size: int
+    queue: str
+    niceness: int
+    ordering_key: int | None
+    blocks_when_dead: bool
+
+
+class Statement(NamedTuple):
+    """A SQL statement that stores the result of one delivery, such as a Django task's, and its
+    parameters.
+
+    ``FROM_DELIVERY`` in the SQL is replaced with a FROM clause that reads the delivery's row under
+    the name ``delivery``. The statement may use its ``message_id``, ``started_at`` and
+    ``last_attempted_at``.
+    """
+
+    sql: str
+    params: Sequence[Any]
+
+
+#: A placeholder in SQL templates, which is replaced with the condition that selects rows by id.
+IDS: Final = "<ids>"
+#: A placeholder for the FROM clause of a ``Statement``.
+FROM_DELIVERY: Final = "<from delivery>"
+
+#: The SQL condition for a delivery that no process has leased.
+FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
+#: A subquery for the id of the first delivery that meets ``condition``, among those with the same
+#: destination and ordering key as the row ``anchor``.
+_FIRST: Final = """(
+    SELECT id FROM {table} {order_index}
+    WHERE destination_id = anchor.destination_id AND ordering_key = anchor.ordering_key AND {condition}
+    ORDER BY {first_by} LIMIT 1
+)"""
+
+
+class DeliveryTable(ABC):
+    """The table of deliveries in one database. Every method uses the calling thread's connection."""
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self._statements: dict[str, str] = {}
+
+    def wake(self) -> None:  # noqa: B027 - only PostgreSQL can
+        """Wake sleeping workers when the current transaction commits, if the database can do that."""
+
+    def listener(self) -> WorkListener | None:
+        """Return a new listener with which a worker can sleep until ``wake()`` is called.
+
+        Return None if notifications are unavailable or turned off, so that workers have to poll.
+        """
+        return None
+
+    @property
+    def can_settle_with_effect(self) -> bool:
+        """Whether a delivery can be marked as done in the same transaction as its handler's changes.
+
+        On PostgreSQL and MySQL that needs READ COMMITTED, because another thread may extend the
+        lease after the transaction began. On SQLite it is always possible.
+        """
+        return True
+
+    def _on(
+        self,
+        cursor: CursorWrapper,
+        sql: str,
+        ids: Collection[int],
+        *params: Any,
+        after: Sequence[Any] = (),
+    ) -> CursorWrapper:
+        """Run a SQL template on the rows with these ids, and return the cursor.
+
+        ``params`` has the parameters that come before the condition on the ids, and ``after`` has
+        those that follow it.
+        """
+        listed = f"id IN ({', '.join(map(str, ids))})"
+        cursor.execute(self._sql(sql).replace(IDS, listed), [*params, *after])
+        return cursor
+
+    @contextmanager
+    def _transaction(self) -> Iterator[CursorWrapper]:
+        with self.database.transaction() as cursor:
+            yield cursor
+
+    def _sql(self, template: str, **words: object) -> str:
+        if words:
+            return template.format(**{**self._words, **words})
+        if template not in self._statements:
+            self._statements[template] = template.format(**self._words)
+        return self._statements[template]
+
+    @cached_property
+    def _words(self) -> dict[str, str]:
+        quote = self.database.quote
+        words = {
+            "table": quote(Delivery._meta.db_table),
+            "destinations": quote(Destination._meta.db_table),
+            "outbox": self.database.table,
+            "ids": IDS,
+            "new_columns": ", ".join(NewDelivery._fields),
+            "message_columns": ", ".join(f"message.{column}" for column in MESSAGE_COLUMNS),
+            "until_not_before": self._seconds_until("not_before"),
+            "until_available": self._seconds_until("available_at"),
+            "since_unroutable": f"-{self._seconds_until('anchor.unroutable_since')}",
+            "was_attempted": "anchor.started_at IS NOT NULL",
+            "is_blocked": self._has_status("blocked"),
+            "still_blocked": "status = 'blocked'",
+            "of_destination": "destination_id = %s",
+            "flagged_order": "id",
+            "lane_order": "queue, niceness, available_at",
+            "first_by": "id",
+            "may_unblock": "may_unblock",
+            **dict.fromkeys(("primary", "due_index", "order_index", "unblock_index"), ""),
+            **dict.fromkeys(("for_update", "skip_locked", "no_merge"), ""),
+            **self._dialect(),
+        }
+        for status, more in (("blocked", ""), ("pending", ""), ("dead", " AND blocks_when_dead")):
+            condition = self._has_status(status) + more
+            words[f"first_{status}"] = _FIRST.format(condition=condition, **words)
+        return words
+
+    def _has_status(self, status: str) -> str:
+        return f"status = '{status}'"
+
+    @abstractmethod
+    def _dialect(self) -> dict[str, str]:
+        """Return the pieces of SQL in which this database differs."""
+
+    @abstractmethod
+    def _seconds_until(self, column: str) -> str:
+        """Return the SQL for the seconds from now until the column's time."""
