@@ -87,7 +87,7 @@ services:
 
   consumer:
     <<: *project
-    command: ["outbox_consume", "--queue=ledger", "--liveness-file=/tmp/alive"]
+    command: ["outbox_consume", "--queue=ledger", "--processes=2", "--liveness-file=/tmp/alive"]
     stop_grace_period: 60s
     depends_on:
       topology: { condition: service_completed_successfully }

@@ -28,6 +28,8 @@ spec:
             - outbox_consume
             # With the database transport, replace this line with --consumers=ledger, or remove it.
             - --queue=ledger
+            - --processes=2
+            - --max-memory=150
             - --liveness-file=/run/outbox/alive
             - --metrics-port=9300
             - --metrics-host=0.0.0.0

@@ -137,6 +137,11 @@ class Activity:
                 # longer than the worker has been busy, and one prompt message shows that there is no backlog.
                 counters.shortest_wait = min(counters.shortest_wait, age, now - self._busy_since)
 
+    @property
+    def is_running(self) -> bool:
+        """Return whether a handler is running."""
+        return self._running is not None
+
     def end(self) -> None:
         """Record that the handler has returned or raised."""
         self._ended_at = monotonic()

@@ -10,7 +10,6 @@ import logging
 import os
 import socket
 import threading
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict, replace
@@ -77,8 +76,8 @@ class _Heartbeat:
         suffix = f":{os.getpid()}"
         self._name = socket.gethostname()[: 100 - len(suffix)] + suffix
         self._activities: tuple[Activity, ...] = ()
-        self._ended = Counter[str]()
-        """The handled and failed counts of this process's workers that have already ended."""
+        self._ended: dict[Activity, list[Report]] = {}
+        """The last reports of this process's workers that have ended."""
         self._has_begun = False
         self._wake, self._stopping = threading.Event(), threading.Event()
         self.add(first)
@@ -87,6 +86,7 @@ class _Heartbeat:
 
     def add(self, activity: Activity) -> None:
         activity.has_changed = self._wake
+        self._ended.pop(activity, None)
         self._activities += (activity,)
         self._wake.set()
 
@@ -98,8 +98,7 @@ class _Heartbeat:
         others = tuple(each for each in self._activities if each is not activity)
         if others:
             self._activities = others
-            for report in activity.reports():
-                self._ended.update(handled=report.handled, failed=report.failed)
+            self._ended[activity] = activity.reports()
         return bool(others)
 
     def stop(self) -> None:
@@ -127,14 +126,15 @@ class _Heartbeat:
     def _row(self, *, stopped: bool) -> dict[str, Any]:
         activities = self._activities
         reports = [report for each in activities for report in each.reports()]
+        counted = reports + [report for each in list(self._ended.values()) for report in each]
         return {
             "seen_at": DatabaseNow(),
             "stopped_at": DatabaseNow() if stopped else None,
             "version": django_outbox.__version__,
             "is_connected": not stopped and any(each.is_connected for each in activities),
             "problem": _storable(next((each.problem for each in activities if each.problem), "")),
-            "handled": self._ended["handled"] + sum(each.handled for each in reports),
-            "failed": self._ended["failed"] + sum(each.failed for each in reports),
+            "handled": sum(each.handled for each in counted),
+            "failed": sum(each.failed for each in counted),
             "reports": [_as_json(each) for each in reports],
             # An existing row with this name belongs to an earlier process.
             **({} if self._has_begun else {"started_at": DatabaseNow()}),

@@ -96,7 +96,7 @@ def in_parallel(calls: Sequence[Callable[[], object]], stop: Stop) -> None:
             call()
         except BaseException as error:
             errors.append(error)
-            stop.set("an error in this process")
+            stop.fail("an error in this process")
 
     threads = [start_thread(partial(guarded, each), "outbox worker") for each in calls[1:]]
     guarded(calls[0])

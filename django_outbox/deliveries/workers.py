@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Final
 
 from django.db import Error as DatabaseError
@@ -13,6 +12,7 @@ from django.db import Error as DatabaseError
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import serving
 from django_outbox.deliveries.dispatch import Dispatcher
+from django_outbox.deliveries.recycling import Overtime, Quota, Until
 from django_outbox.deliveries.runners import in_parallel
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
@@ -32,22 +32,22 @@ class Workers:
     ones.
     """
 
-    def __init__(self, workers: Sequence[Worker], max_messages: int | None = None) -> None:
-        """Prepare to run the workers until they have handled ``max_messages`` in total, if given."""
+    def __init__(self, workers: Sequence[Worker], quota: Quota | None = None) -> None:
+        """Prepare to run the workers until they have together used up ``quota``, if given."""
         self.workers = workers
         self.count = 0
         """The total number of messages handled in all finished calls of ``run()`` and
         ``run_due()``.
         """
-        self._max_messages = inf if max_messages is None else max_messages
+        self._quota = quota or Quota()
 
     @property
     def is_spent(self) -> bool:
-        """Return whether the workers have handled ``max_messages`` messages and should stop."""
-        return self.count >= self._max_messages
+        """Return whether the workers have used up their quota and should stop."""
+        return self._quota.is_used(self.count)
 
     def run(self, stop: Stop) -> None:
-        """Handle messages until ``stop`` is set. Reaching ``max_messages`` sets it too."""
+        """Handle messages until ``stop`` is set. Using up the quota sets it too."""
         self._run(self.workers, stop, until_empty=False)
 
     def run_due(self, stop: Stop) -> int:
@@ -55,40 +55,32 @@ class Workers:
         return self._run(self.workers, stop, until_empty=True)
 
     def _run(self, workers: Sequence[Worker], stop: Stop, *, until_empty: bool) -> int:
-        left = self._max_messages - self.count
-        most = None if left == inf else int(left)
-        ended: dict[Worker, int] = {}
-        shared = stop if most is None else _Budget(stop, workers, most)
+        quota, before = self._quota, self.count
+        most = None if quota.messages is None else quota.messages - before
+        ended = dict.fromkeys(workers, 0)
+        overtime = Overtime(stop, set(workers))
+
+        def is_spent() -> bool:
+            is_used = quota.is_used(before + sum(each.count for each in workers))
+            if is_used and quota.is_replaced_at_once:
+                stop.set(quota.reached)
+            return is_used
 
         def work(worker: Worker) -> None:
+            first = Until(stop, is_spent) if quota.has_limits else stop
             with self._around_thread():
-                ended[worker] = worker.run(shared, max_messages=most, until_empty=until_empty)
+                ended[worker] = worker.run(first, max_messages=most, until_empty=until_empty)
+                while not until_empty and (shift := overtime.next_shift(worker)):
+                    ended[worker] += worker.run(shift)
 
         in_parallel([partial(work, each) for each in workers], stop)
         self.count += sum(ended.values())
         if self.is_spent:
-            stop.set(f"the limit of {self._max_messages} messages")
+            stop.set(quota.reached)
         return sum(ended.values())
 
     def _around_thread(self) -> AbstractContextManager[object]:
         return nullcontext()
-
-
-class _Budget:
-    """A stop flag that also counts as set once the workers have together handled a number of
-    messages.
-    """
-
-    def __init__(self, stop: Stop, workers: Sequence[Worker], messages: int) -> None:
-        self._stop, self._messages = stop, messages
-        self._workers = workers
-
-    @property
-    def is_set(self) -> bool:
-        return self._stop.is_set or sum(each.count for each in self._workers) >= self._messages
-
-    def wait(self, seconds: float) -> bool:
-        return self._stop.wait(seconds) or self.is_set
 
 
 class DeliveryWorkers(Workers):
@@ -101,7 +93,7 @@ class DeliveryWorkers(Workers):
         *,
         task_queues: Collection[str] = (),
         concurrency: int = 1,
-        max_messages: int | None = None,
+        quota: Quota | None = None,
         on_turn: Callable[[], object] = lambda: None,
     ) -> None:
         """Create the workers. Nothing is connected yet.
@@ -110,7 +102,7 @@ class DeliveryWorkers(Workers):
         :param consumers: The consumers to run.
         :param task_queues: The queues whose Django tasks are run. The default is all queues.
         :param concurrency: The number of threads.
-        :param max_messages: Stop the process after this many messages.
+        :param quota: The limits at which the process stops.
         :param on_turn: Called between messages and regularly while idle, by every thread.
         """
         self._alias = alias
@@ -118,7 +110,7 @@ class DeliveryWorkers(Workers):
         turns = Turns() if concurrency > 1 else None
         self._sources = [DatabaseSource(self._dispatcher, turns=turns) for _ in range(concurrency)]
         workers = [Worker(each, consumers, on_turn=on_turn) for each in self._sources]
-        super().__init__(workers, max_messages)
+        super().__init__(workers, quota)
         self._spare: list[Worker] = []
         if concurrency > 1 and len(consumers) > 1:
             source = DatabaseSource(self._dispatcher, skipping=self._not_for_spare, turns=turns)
@@ -135,7 +127,7 @@ class DeliveryWorkers(Workers):
             self._dispatcher.store_consumers()
 
     def run(self, stop: Stop) -> None:
-        """Handle deliveries until ``stop`` is set. Reaching ``max_messages`` sets it too."""
+        """Handle deliveries until ``stop`` is set. Using up the quota sets it too."""
         self._dispatcher.is_draining = False
         with closing(self._dispatcher):
             self._run([*self.workers, *self._spare], stop, until_empty=False)

@@ -92,22 +92,27 @@ def add_metrics_arguments(parser: ArgumentParser) -> None:
 
 
 @contextmanager
-def metrics_port(options: Mapping[str, Any]) -> Iterator[None]:
-    """Serve the metrics while the ``with`` block runs, if ``--metrics-port`` was given."""
+def metrics_port(options: Mapping[str, Any], *, of_children: bool = False) -> Iterator[Any]:
+    """Serve the metrics while the ``with`` block runs, if ``--metrics-port`` was given.
+
+    With ``of_children``, only open the port, and yield the object with which a supervisor serves it.
+    """
     port, host = options["metrics_port"], options["metrics_host"]
     if port is None:
-        yield
+        yield None
         return
     try:
         from django_outbox.contrib.prometheus.metrics import metrics_server
+        from django_outbox.contrib.prometheus.processes import combined_metrics
     except ImportError as error:
         raise CommandError(
             f"--metrics-port needs prometheus_client ({error}):"
             " pip install 'django-transactional-outbox[prometheus]'."
         ) from error
     with ExitStack() as stack:
+        server: Any = combined_metrics if of_children else metrics_server
         try:
-            stack.enter_context(metrics_server(host, port))
+            served = stack.enter_context(server(host, port))
         except (OSError, OverflowError) as error:
             raise CommandError(f"Metrics cannot be served on {host}:{port}: {error}.") from error
-        yield
+        yield served

@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 EXIT_AT_ONCE = 130
 #: Seconds between two checks of whether the parent process is still running.
 _PARENT_INTERVAL = 1.0
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 class Stop:
@@ -42,6 +43,8 @@ class Stop:
         """Why the stop was requested. It is empty until ``set()`` is called."""
         self.asked_at = inf
         """The monotonic time at which the stop was requested."""
+        self.is_error = False
+        """Whether the stop was requested because a part of the process has failed."""
         self._read_fd, self._write_fd = os.pipe()
 
     @property
@@ -58,6 +61,11 @@ class Stop:
             self.asked_at = monotonic()
             self.reason = reason
             os.write(self._write_fd, b"x")
+
+    def fail(self, reason: str) -> None:
+        """Request a stop because of an error, unless one has been requested already."""
+        self.is_error |= not self.reason
+        self.set(reason)
 
     def wait(self, seconds: float) -> bool:
         """Sleep until a stop is requested or the timeout has passed.
@@ -80,21 +88,25 @@ class Stop:
 
 
 @contextmanager
-def stop_on_signals() -> Iterator[Stop]:
+def stop_on_signals(before_exit: Callable[[], object] = lambda: None) -> Iterator[Stop]:
     """Yield a ``Stop`` that SIGTERM and SIGINT set. A second signal ends the process immediately.
 
-    Only the main thread can handle signals, so in other threads no signal sets the ``Stop``.
+    ``before_exit`` is called just before that. Only the main thread can handle signals, so in other
+    threads no signal sets the ``Stop``.
     """
-    stop = Stop()
+    stop, is_first = Stop(), True
 
     def handle(number: int, frame: object) -> None:
-        if stop.is_set:
+        nonlocal is_first
+        if not is_first:  # The Stop may also be set for other reasons, such as recycling.
+            before_exit()
             os._exit(EXIT_AT_ONCE)
+        is_first = False
         stop.set(signal.Signals(number).name)
 
     is_main = threading.current_thread() is threading.main_thread()
-    handlers = {signal.SIGTERM: handle, signal.SIGINT: handle} if is_main else {}
-    with closing(stop), _signal_handlers(handlers):
+    handlers = dict.fromkeys(STOP_SIGNALS, handle) if is_main else {}
+    with closing(stop), signal_handlers(handlers):
         yield stop
 
 
@@ -117,7 +129,7 @@ def stop_with_parent(pid: int) -> Iterator[Stop]:
         signal.SIGTERM: lambda number, frame: stop.set("SIGTERM"),
         signal.SIGINT: signal.SIG_IGN,
     }
-    with closing(stop), _signal_handlers(handlers):
+    with closing(stop), signal_handlers(handlers):
         watching = threading.Thread(target=watch, name="django_outbox parent", daemon=True)
         watching.start()
         try:
@@ -127,14 +139,47 @@ def stop_with_parent(pid: int) -> Iterator[Stop]:
             watching.join()
 
 
+#: The handlers that each open ``signal_handlers()`` block has replaced, outermost first.
+_replaced: list[dict[signal.Signals, Any]] = []
+_forking = threading.local()
+
+
 @contextmanager
-def _signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
+def signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
+    """Use these signal handlers in the block. A process that is forked meanwhile does not inherit them."""
     previous = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    if previous:
+        _replaced.append(previous)
     try:
         yield
     finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+        if previous and _replaced:
+            _restore(_replaced.pop())
+
+
+def _restore(handlers: Mapping[signal.Signals, Any]) -> None:
+    for number, handler in handlers.items():
+        signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+def _before_fork() -> None:
+    # Python discards a signal that reaches the child before _in_child() has run.
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS) if _replaced else None
+
+
+def _after_fork() -> None:
+    if (mask := getattr(_forking, "mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _in_child() -> None:
+    while _replaced:
+        _restore(_replaced.pop())
+    _after_fork()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
 
 
 _random = random.SystemRandom()

@@ -92,7 +92,7 @@ class RelayWithMail(Relay):
                 relay.run(stop)
             except BaseException as error:
                 errors.append(error)
-                stop.set("an error while sending e-mail")
+                stop.fail("an error while sending e-mail")
 
         threads = [
             start_thread(partial(send_mail, each), "outbox mail") for each in self._mail_relays
@@ -101,7 +101,7 @@ class RelayWithMail(Relay):
             super().run(stop)
         finally:
             for thread in threads:
-                stop.set("an error while publishing")  # This has no effect after an ordinary stop.
+                stop.fail("an error while publishing")  # It has no effect after an ordinary stop.
                 deadline = stop.asked_at + self.settings.shutdown_timeout.total_seconds()
                 thread.join(max(deadline - monotonic(), 0))
         if errors:

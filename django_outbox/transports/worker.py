@@ -103,6 +103,11 @@ class Worker:
         """Return how many messages ``run()`` has handled so far, including failures and duplicates."""
         return self._count
 
+    @property
+    def is_in_handler(self) -> bool:
+        """Return whether a consumer is handling a message. Any thread may read this property."""
+        return self._handlers.activity.is_running
+
     def run(
         self,
         stop: Stop | None = None,

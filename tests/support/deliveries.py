@@ -65,7 +65,7 @@ def running(*arguments, command="outbox_consume") -> Iterator[Worker]:
     """Run the command in a thread, and stop it as a signal would."""
 
     @contextmanager
-    def stop_on_signals():
+    def stop_on_signals(before_exit=None):
         yield stop
 
     target = f"django_outbox.management.commands.{command}.stop_on_signals"

@@ -19,6 +19,7 @@ from django_outbox.exceptions import PostponeMessage, RejectMessage
 from tests.testapp.models import Balance, LedgerEntry
 
 PATIENCE = 60
+_leaked: list[bytes] = []
 
 
 def act(message: Message) -> None:
@@ -60,6 +61,8 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
             time.sleep(order["seconds"])
         case "hang":
             hang(order["seconds"])
+        case "leak":
+            _leaked.append(b"x" * order["megabytes"] * 2**20)
         case "wait":
             wait_for_file(Path(order["file"]))
         case "wait and raise":

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -22,6 +24,7 @@ from django_outbox.deliveries.destinations import (
     delivering_publishers,
 )
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.recycling import Quota
 from django_outbox.deliveries.runners import (
     Runner,
     drain_together,
@@ -48,6 +51,9 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail
+from django_outbox.supervisor.child import Parent
+from django_outbox.supervisor.parent import Supervisor
+from django_outbox.supervisor.reloading import reloader_pid, run_with_reloader
 from django_outbox.transports.worker import Worker, share_pass, share_process
 
 #: A process may prefetch at most this many times ``--max-messages`` from RabbitMQ.
@@ -97,18 +103,37 @@ class Command(ProcessCommand):
             " webhooks. A small deployment then needs no other process.",
         )
         parser.add_argument(
+            "--processes",
+            type=positive,
+            metavar="NUMBER",
+            help="Run this many worker processes under a supervisor, which replaces each one that"
+            " ends. Default: the command works in its own process.",
+        )
+        parser.add_argument(
             "--concurrency",
             type=positive,
             default=1,
             metavar="THREADS",
-            help="How many handlers run at the same time, each in its own thread. Default: 1.",
+            help="How many handlers each process runs at the same time, in threads. Default: 1.",
         )
         parser.add_argument(
             "--max-messages",
             type=positive,
             metavar="NUMBER",
-            help="Exit with code 0 after this many messages, so that the process manager starts a"
-            " new process. Failed attempts count too.",
+            help="Recycle a process after this many messages. Failed attempts count too. Without"
+            " --processes, the command exits with code 0, and the process manager must restart it.",
+        )
+        parser.add_argument(
+            "--max-memory",
+            type=positive,
+            metavar="MEGABYTES",
+            help="Recycle a process, as --max-messages does, if it has more resident memory than"
+            " this after a message.",
+        )
+        parser.add_argument(
+            "--reload",
+            action="store_true",
+            help="Restart when the project's code changes. This is for development.",
         )
         parser.add_argument(
             "--once", action="store_true", help="Handle the messages that are due, then exit."
@@ -142,29 +167,51 @@ class Command(ProcessCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        parent: int | None = options["parent"]
-        with outbox_errors_in_words(), _liveness(options["liveness_file"]) as on_turn:
-            alias = options["database"] or outbox_alias()
-            workers = _workers(alias, options, on_turn)
-            first = workers.workers[0]
-            names = ", ".join(consumer.name for consumer in first.consumers) or "no consumer"
-            self.stderr.write(f"Receiving from {first.source.name} for {names}.")
-            with (
-                console_log(self.stderr, options["verbosity"]),
-                quiet_pika(),
-                metrics_port(options),
-                stop_on_signals() if parent is None else stop_with_parent(parent) as stop,
-                _relay(alias, wanted=options["relay"]) as relay,
-            ):
-                others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
-                if relay and isinstance(workers, DeliveryWorkers):
-                    workers.store_consumers()
-                if not isinstance(workers, DeliveryWorkers):
-                    others += movers()
-                if options["once"]:
-                    self._drain(workers, others, relay, stop)
-                else:
-                    run_together([workers, *others], stop)
+        _refuse_unusable(options)
+        with (
+            outbox_errors_in_words(),
+            console_log(self.stderr, options["verbosity"]),
+            quiet_pika(),
+        ):
+            if options["reload"] and reloader_pid() is None:
+                run_with_reloader()
+                return
+            with _liveness(options["liveness_file"]) as on_turn:
+                self._start(options, on_turn)
+
+    def _start(self, options: Mapping[str, Any], on_turn: Callable[[], object]) -> None:
+        alias = options["database"] or outbox_alias()
+        quota = Quota(options["max_messages"], options["max_memory"])
+        workers = _workers(alias, options, quota, on_turn)  # Nothing is connected yet.
+        first = workers.workers[0]
+        names = ", ".join(consumer.name for consumer in first.consumers) or "no consumer"
+        self.stderr.write(f"Receiving from {first.source.name} for {names}.")
+        if options["processes"] is None:
+            with metrics_port(options), _stop(options) as stop:
+                self._work(alias, workers, options, stop)
+            return
+
+        def work(parent: Parent) -> None:
+            quota.is_replaced_at_once = parent.replaces_at_once
+            with database_errors_in_words(), outbox_errors_in_words():
+                self._work(alias, _workers(alias, options, quota, on_turn), options, parent.stop)
+
+        with metrics_port(options, of_children=True) as metrics:
+            supervisor = Supervisor(options["processes"], work, metrics)
+            with _stop(options, supervisor.kill) as stop:
+                supervisor.run(stop)
+
+    def _work(self, alias: str, workers: Workers, options: Mapping[str, Any], stop: Stop) -> None:
+        with _relay(alias, wanted=options["relay"]) as relay:
+            others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
+            if relay and isinstance(workers, DeliveryWorkers):
+                workers.store_consumers()
+            if not isinstance(workers, DeliveryWorkers):
+                others += movers()
+            if options["once"]:
+                self._drain(workers, others, relay, stop)
+            else:
+                run_together([workers, *others], stop)
 
     def _drain(
         self, workers: Workers, others: Sequence[Runner], relay: Relay | None, stop: Stop
@@ -179,7 +226,28 @@ class Command(ProcessCommand):
             )
 
 
-def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], object]) -> Workers:
+def _refuse_unusable(options: Mapping[str, Any]) -> None:
+    for name in ("processes", "reload"):
+        if options[name] and options["once"]:
+            raise CommandError(f"--{name} keeps the command running. Remove it, or remove --once.")
+    if options["processes"] and not hasattr(os, "fork"):
+        raise CommandError(
+            "--processes needs fork(). On this system, start the command repeatedly."
+        )
+    if options["max_memory"] and sys.platform == "win32":
+        raise CommandError("--max-memory does not work on Windows. Use --max-messages.")
+
+
+def _stop(
+    options: Mapping[str, Any], before_exit: Callable[[], object] = lambda: None
+) -> AbstractContextManager[Stop]:
+    parent = reloader_pid() if options["reload"] else options["parent"]
+    return stop_on_signals(before_exit) if parent is None else stop_with_parent(parent)
+
+
+def _workers(
+    alias: str, options: Mapping[str, Any], quota: Quota, on_turn: Callable[[], object]
+) -> Workers:
     names = [name.strip() for name in options["consumers"].split(",") if name.strip()]
     if _uses_database(options):
         return DeliveryWorkers(
@@ -187,7 +255,7 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
             _selected(names, options),
             task_queues=options["tasks"] or (),
             concurrency=options["concurrency"],
-            max_messages=options["max_messages"],
+            quota=quota,
             on_turn=on_turn,
         )
     if options["tasks"] is not None or options["no_tasks"]:
@@ -215,7 +283,7 @@ def _workers(alias: str, options: Mapping[str, Any], on_turn: Callable[[], objec
     workers = [first if prefetch == options["prefetch"] else receiver(prefetch)]
     threads = 1 if options["once"] and _has_rabbitmq_partitions(first) else options["concurrency"]
     workers += [receiver(prefetch) for _ in range(threads - 1)]
-    return _BrokerWorkers(workers, options["max_messages"])
+    return _BrokerWorkers(workers, quota)
 
 
 def _has_rabbitmq_partitions(worker: Worker) -> bool:
@@ -254,8 +322,8 @@ def _prefetch(worker: Worker, options: Mapping[str, Any]) -> int:
 class _BrokerWorkers(Workers):
     """Workers that each have their own connection to a broker."""
 
-    def __init__(self, workers: Sequence[Worker], max_messages: int | None) -> None:
-        super().__init__(workers, max_messages)
+    def __init__(self, workers: Sequence[Worker], quota: Quota) -> None:
+        super().__init__(workers, quota)
         share_process(workers)
         self._pass = share_pass(workers)
         self._has_drained = False

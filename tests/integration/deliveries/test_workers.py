@@ -15,7 +15,7 @@ from django.test import override_settings
 from django_outbox import Unique
 from django_outbox.consumers import consumer
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import source, workers
+from django_outbox.deliveries import recycling, source, workers
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.vendors import PostgreSQLStore
@@ -146,6 +146,22 @@ def test_the_process_ends_after_max_messages():
         command.result()
     assert booked() == [1, 2]
     assert states("mail") == [("pending", 0)] * 3
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_free_threads_keep_working_while_a_long_handler_delays_recycling(monkeypatch):
+    monkeypatch.setattr(recycling, "PATIENCE", 0.05)
+    started, go_on = threading.Event(), threading.Event()
+    consumer("order.slow", name="slow")(lambda message: (started.set(), go_on.wait(PATIENCE)))
+    consumer("order.placed", name="ledger")(book)
+    with running("--relay", "--concurrency", "2", "--max-messages", "2") as command:
+        send(0, topic="order.slow")
+        wait_for(started, "the long handler has started")
+        send(*range(8))
+        wait_until(lambda: len(booked()) == 8, "the other consumer has run")
+        go_on.set()
+        command.result()
+    assert states("slow") == [("done", 1)]
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)

@@ -1,0 +1,87 @@
+"""Run a command in a child process, and restart it when the project's code changes.
+
+Django's autoreloader finds the changes. Its own way to restart is not used, because it would kill
+running handlers, and would give up after a syntax error.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import subprocess
+import sys
+import sysconfig
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from django.apps import apps
+from django.utils import autoreload
+
+from django_outbox.conf import outbox_settings
+from django_outbox.relay.process import stop_on_signals
+
+logger = logging.getLogger("django_outbox.consumers")
+
+#: The environment variable in which the child finds the id of the process that restarts it.
+_RELOADER: Final = "DJANGO_OUTBOX_RELOADER"
+
+
+def reloader_pid() -> int | None:
+    """Return the id of the process that restarts this one after changes, or None if there is none."""
+    return int(os.environ[_RELOADER]) if _RELOADER in os.environ else None
+
+
+def run_with_reloader() -> None:
+    """Run this process's command line again in a child, until SIGTERM or SIGINT.
+
+    If the child fails, the next one starts after the next change.
+    """
+    changed = threading.Event()
+
+    def note_change(file_path: Path, **kwargs: Any) -> bool:
+        logger.info("%s changed, reloading.", file_path, extra={"event": "reloading"})
+        changed.set()
+        return True  # Django would otherwise end this process.
+
+    reloader = autoreload.get_reloader()
+    for folder, pattern in _project_files():
+        reloader.watch_dir(folder, pattern)
+    autoreload.file_changed.connect(note_change)
+    threading.Thread(target=reloader.run, args=[threading.current_thread()], daemon=True).start()
+    child = _start()
+    with stop_on_signals(before_exit=lambda: child.kill()) as stop:
+        try:
+            while not stop.wait(0.1):
+                if changed.is_set() or child.poll() == 0:
+                    _end(child)
+                    changed.clear()
+                    child = _start()
+        finally:
+            reloader.stop()
+            _end(child)
+
+
+def _project_files() -> Iterator[tuple[Path, str]]:
+    """Yield folders and patterns for the project's code, of which only the child imports some."""
+    root = Path(sys.path[0] or ".").resolve()
+    packages = {each.parent for each in root.glob("*/__init__.py")}
+    packages |= {Path(each.path) for each in apps.get_app_configs()}
+    installed = sysconfig.get_path("purelib")
+    yield root, "*.py"
+    yield from ((each, "**/*.py") for each in packages if not each.is_relative_to(installed))
+
+
+def _start() -> subprocess.Popen[bytes]:
+    environment = {**os.environ, _RELOADER: str(os.getpid())}
+    return subprocess.Popen(autoreload.get_child_arguments(), env=environment)  # noqa: S603 - our own command line
+
+
+def _end(child: subprocess.Popen[bytes]) -> None:
+    child.terminate()
+    try:
+        child.wait(outbox_settings().shutdown_timeout.total_seconds())
+    except subprocess.TimeoutExpired:
+        child.kill()
+        child.wait()

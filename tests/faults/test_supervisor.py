@@ -1,0 +1,162 @@
+"""``outbox_consume --processes`` and ``--reload``, with real processes on the database transport."""
+
+import os
+import signal
+import socket
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import transaction
+
+from django_outbox import enqueue
+from django_outbox.models import Delivery
+from django_outbox.relay.process import stop_on_signals
+from tests.support.deliveries import SETTINGS, states
+from tests.support.threads import PATIENCE, wait_until
+from tests.support.workers import workers
+
+__all__ = ["workers"]
+pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+OUTBOX = {**SETTINGS, "LEASE": 3, "CONFIRM_TIMEOUT": 0.5, "SHUTDOWN_TIMEOUT": 1}
+
+
+@pytest.fixture(autouse=True)
+def _transport(database, outbox_settings):
+    outbox_settings(**OUTBOX)
+
+
+def order(count=1, **payload):
+    with transaction.atomic():
+        return [enqueue("invoice.issued", payload).message_id for _ in range(count)]
+
+
+def start(workers, *arguments, outbox=OUTBOX, **more):
+    return workers.outbox_consume(outbox, "--relay", "--consumers=ledger", *arguments, **more)
+
+
+def pids(workers, what="handling"):
+    return [each["pid"] for each in workers.diary.entries(what)]
+
+
+def has_ended(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+def test_children_work_in_parallel_and_finish_their_handlers_after_sigterm(workers, tmp_path):
+    alive, go_on = tmp_path / "alive", tmp_path / "go on"
+    order(2, do="wait", file=str(go_on))
+    supervisor = start(workers, "--processes=2", f"--liveness-file={alive}")
+    workers.diary.wait_for("handling", times=2)
+    assert len({*pids(workers), supervisor.pid}) == 3
+    assert alive.exists()
+    supervisor.signal(signal.SIGTERM)
+    supervisor.wait_for_line("because of SIGTERM")
+    go_on.touch()
+    assert supervisor.wait() == 0
+    assert states() == [("done", 1)] * 2
+    assert not alive.exists()
+
+
+def test_a_child_that_dies_is_replaced(workers):
+    order(do="die", until=2)
+    supervisor = start(workers, "--processes=1")
+    workers.diary.wait_for("handled")
+    assert len(set(pids(workers))) == 2
+    assert supervisor.stop() == 0
+
+
+def test_recycling_waits_for_no_handler_abandons_none_and_keeps_the_counts(workers, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    order(do="wait", file=str(tmp_path / "go on"))
+    options = ("--processes=1", "--concurrency=2", "--max-messages=2", f"--metrics-port={port}")
+    supervisor = start(workers, *options)
+    workers.diary.wait_for("handling")
+    order(7)
+    workers.diary.wait_for("handled", times=7)
+    assert len(set(pids(workers))) >= 3
+    (tmp_path / "go on").touch()
+
+    def metrics():
+        with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=PATIENCE) as response:
+            return response.read().decode()
+
+    total = 'django_outbox_consumed_total{consumer="ledger",outcome="handled"} 8.0'
+    wait_until(lambda: total in metrics(), "all are counted", every=0.3)
+    assert metrics().count("django_outbox_database_up 1.0") == 1
+    assert supervisor.stop() == 0
+    assert states() == [("done", 1)] * 8
+
+
+def test_a_child_is_recycled_above_the_memory_limit(workers):
+    order(2)
+    start(workers, "--processes=1", "--max-memory=300")
+    workers.diary.wait_for("handled", times=2)
+    order(do="leak", megabytes=300)
+    workers.diary.wait_for("handled", times=3)
+    order()
+    workers.diary.wait_for("handled", times=4)
+    *before, after = pids(workers)
+    assert len(set(before)) == 1
+    assert after not in before
+
+
+@pytest.mark.parametrize("signals", [[signal.SIGKILL], [signal.SIGTERM, signal.SIGINT]])
+def test_no_child_outlives_the_supervisor(workers, signals):
+    order(do="sleep", seconds=600)
+    supervisor = start(workers, "--processes=1")
+    workers.diary.wait_for("handling")
+    for number in signals:
+        supervisor.signal(number)
+    assert supervisor.wait() in (-signal.SIGKILL, 130)
+    wait_until(lambda: has_ended(pids(workers)[0]), "the child has ended")
+
+
+def test_a_mistake_in_the_setup_ends_the_supervisor(workers, tmp_path):
+    empty = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db"), "OPTIONS": {}}
+    supervisor = workers.outbox_consume(OUTBOX, "--processes=2", database=empty)
+    assert supervisor.wait() == 1
+    assert "migrate" in supervisor.text
+
+
+def test_a_first_signal_is_not_taken_for_a_second_one_while_the_process_recycles(monkeypatch):
+    exits = []
+    monkeypatch.setattr(os, "_exit", exits.append)
+    with stop_on_signals() as stop:
+        stop.set("the limit of 100 messages")
+        signal.raise_signal(signal.SIGTERM)
+        assert exits == []
+        signal.raise_signal(signal.SIGTERM)
+    assert exits == [130]
+
+
+def test_reload_restarts_the_worker_and_survives_a_syntax_error(workers, tmp_path):
+    def change(text):
+        module.write_text(f"from tests.transports.settings import *\n{text}")
+
+    module = tmp_path / "changing_settings.py"
+    change("")
+    order()
+    reloader = start(
+        workers, "--reload", f"--pythonpath={tmp_path}", "--settings=changing_settings"
+    )
+    workers.diary.wait_for("handled")
+    change("def (")
+    reloader.wait_for_line("SyntaxError")
+    change("# repaired")
+    order()
+    wait_until(lambda: Delivery.objects.done().count() == 2, "the new worker has run")
+    assert reloader.stop() == 0
+    assert len(set(pids(workers))) == 2
+    assert all(map(has_ended, pids(workers)))
+
+
+@pytest.mark.parametrize("option", ["--processes=2", "--reload"])
+def test_once_is_refused_with_options_that_keep_the_command_running(option):
+    with pytest.raises(CommandError, match="--once"):
+        call_command("outbox_consume", "--once", option)
