@@ -1,6 +1,6 @@
 """The database transport on PostgreSQL.
 
-    python -m tests.benchmarks.bench_deliveries [--only tasks batches latency claim memory] [--rounds 3]
+    python -m tests.benchmarks.bench_deliveries [--only tasks batches latency claim memory processes] [--rounds 3]
 
 - ``tasks``: Django tasks per second in one process, through deliveries and through the local publisher.
   ``by hand`` does only what a worker with our guarantees must do for each task, with no claim or fan-out.
@@ -11,6 +11,7 @@
   RabbitMQ. Each has a relay and a consumer process; ``together`` is ``outbox_consume --relay``.
 - ``claim``: a survey and a claim of 100 deliveries beside 200,000 others, over the same with no others.
 - ``memory``: the size of a worker that handles 1,000,000 waiting deliveries, and of one that handles 20,000.
+- ``processes``: ``--processes 2`` over ``--processes 1``, with a handler that computes. The aim is 1.7.
 
 Ratios are taken within a round. The median of the rounds is printed, with the least and the most.
 """
@@ -235,8 +236,21 @@ def memory(options):
     return found, "MiB"
 
 
+def processes(options):
+    found = {}
+    for number in (1, 2):
+        empty()
+        deliveries(destination(), 300 * number)
+        arguments = ("outbox_consume", f"--processes={number}")
+        found[arguments[1]] = rate(300 * number, DATABASE, "computing", *arguments)
+        time.sleep(2)  # The workers notice that their supervisor has been killed.
+    return found, "per second"
+
+
 def main():
-    benchmarks = {each.__name__: each for each in (tasks, batches, latency, claim, memory)}
+    benchmarks = {
+        each.__name__: each for each in (tasks, batches, latency, claim, memory, processes)
+    }
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--only", nargs="+", default=list(benchmarks), choices=benchmarks)
     parser.add_argument("--rounds", type=int, default=3)

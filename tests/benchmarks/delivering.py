@@ -38,6 +38,10 @@ def declare(way: str, say: Say = print) -> None:
         consumer("a.b", name="bench", batch=100)(
             lambda messages: insert(*[each.payload["n"] for each in messages])
         )
+    elif way == "computing":
+        consumer("a.b", name="bench")(
+            lambda message: (sum(range(10**6)), insert(message.payload["n"]))
+        )
     elif way == "clock":
         consumer("a.b", name="bench")(lambda message: say(repr(time.monotonic())))
 
