@@ -121,7 +121,13 @@ def test_several_consumer_units_can_share_a_queue(instance: str) -> None:
     line = directive(unit, "ExecStart").replace("$$", "$").replace("%%", "%")
     line = line.replace("/srv/app/.venv/bin/python", "echo")
     said = run("env", f"INSTANCE={instance}", *shlex.split(line))
-    assert said.split() == ["manage.py", "outbox_consume", "--queue", "order-mails"]
+    assert said.split() == [
+        "manage.py",
+        "outbox_consume",
+        "--processes=1",
+        "--queue",
+        "order-mails",
+    ]
 
 
 def test_the_compose_file_follows_the_specification() -> None:
