@@ -28,7 +28,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases.parking import is_parked, is_parked_time
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import InvalidKey
 from django_outbox.message_keys import (
@@ -176,11 +176,15 @@ def write_with_key(
     row: NewMessage,
     key: Key,
     write: Callable[[NewMessage], OutboxMessage | None],
+    expires_first: Callable[[OutboxMessage], bool] | None = None,
 ) -> OutboxMessage | None:
     """Write a validated message according to its ``Replace`` or ``Unique`` key.
 
     A transaction must be open. ``write`` inserts the row. If ``write`` returns None or raises, the
     message that is waiting under the same key is left unchanged.
+
+    ``expires_first`` returns whether a waiting message would expire before the new one. If so,
+    ``Unique`` replaces it, because otherwise neither might be sent.
 
     Return the new message, or the waiting message if ``Unique`` dropped the new one. The result has
     its ``key_outcome`` attribute set. Return None if ``write`` did.
@@ -189,10 +193,12 @@ def write_with_key(
     _check_key(database, row, key)
     stored = _lock_key(database, key.name)
     outcome, waiting = _decide(database, stored, key)
-    message: OutboxMessage | None
     if waiting is not None and outcome is KeyOutcome.DROPPED:
-        message = _messages(database).select_for_update().get(pk=waiting.pk)
-    else:
+        waiting = _messages(database).select_for_update().get(pk=waiting.pk)
+        if expires_first and expires_first(waiting):
+            outcome, row = KeyOutcome.REPLACED, _due_no_later(database, row, stored, waiting)
+    message = waiting
+    if message is None or outcome is not KeyOutcome.DROPPED:
         if waiting is None:
             stored.waiting_since = stored.used_at
         message = write(_due_within_max_wait(database, row, stored, key))
@@ -276,6 +282,17 @@ def _due_within_max_wait(
     now = as_moment(stored.used_at, database.connection)
     wanted = row.available_at or now + row.delay
     return row._replace(available_at=min(wanted, now + remaining), delay=timedelta(0))
+
+
+def _due_no_later(
+    database: Database, row: NewMessage, stored: MessageKey, waiting: OutboxMessage
+) -> NewMessage:
+    """Make the row due no later than ``waiting``, so that repeated calls cannot delay it forever."""
+    now = as_moment(stored.used_at, database.connection)
+    due = as_moment(waiting.available_at, database.connection)
+    wanted = row.available_at or now + row.delay
+    latest = now if is_parked_time(due) else due
+    return row._replace(available_at=min(wanted, latest), delay=timedelta(0))
 
 
 def _digests(name: str) -> list[str]:

@@ -243,6 +243,8 @@ class OutboxMessage(models.Model):
     # A requeue and the end of a pause backdate available_at to keep the order, so the waiting time is measured
     # from here.
     requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
+    # Set by a replay. Such a message gets no new deliveries to webhook endpoints.
+    replayed_at = models.DateTimeField(_("replayed at"), null=True, blank=True, editable=False)
 
     #: Set on the instance that ``enqueue`` returns if it was given a key. This is not a column.
     key_outcome: KeyOutcome | None = None

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import os
 import traceback
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
@@ -757,7 +757,7 @@ def _instance(
     message.leased_by = ""
     message.published_at = None
     message.last_error = message.last_cause = ""
-    message.requeued_at = None
+    message.requeued_at = message.replayed_at = None
     message.unroutable_since = None
     message.index_tag = row.index_tag
     message.kind = row.kind
@@ -771,19 +771,25 @@ def insert(
     payload: Any,
     headers: dict[str, HeaderValue],
     key: Key | None = None,
+    expires_first: Callable[[OutboxMessage], bool] | None = None,
 ) -> OutboxMessage:
     """Write a row that is not an event, such as a Celery task, without validating it.
 
     A transaction must be open. ``payload`` and ``headers`` are the decoded values of the row's JSON
     texts, which receivers of ``message_enqueued`` need. If ``key`` is a ``Unique`` and a message
-    with that key is waiting, no row is written and the waiting message is returned.
+    with that key is waiting, no row is written and the waiting message is returned. The waiting
+    message is replaced instead if ``expires_first`` returns True for it.
     """
     prepared = row, _instance(row, payload, headers, database.alias)
-    return cast("OutboxMessage", _write_one(database, prepared, "raise", key))
+    return cast("OutboxMessage", _write_one(database, prepared, "raise", key, expires_first))
 
 
 def _write_one(
-    database: Database, prepared: _Prepared, on_conflict: OnConflict, key: Key | None
+    database: Database,
+    prepared: _Prepared,
+    on_conflict: OnConflict,
+    key: Key | None,
+    expires_first: Callable[[OutboxMessage], bool] | None = None,
 ) -> OutboxMessage | None:
     """Write one message, send the ``message_enqueued`` signal, and return the saved message.
 
@@ -797,7 +803,9 @@ def _write_one(
     def write(row: NewMessage) -> OutboxMessage | None:
         return instance if _insert(database, [(row, instance)], on_conflict) else None
 
-    message = write(row) if key is None else write_with_key(database, row, key, write)
+    message = (
+        write(row) if key is None else write_with_key(database, row, key, write, expires_first)
+    )
     if message is instance:
         _send_enqueued(database, [instance])
     return message

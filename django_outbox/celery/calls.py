@@ -11,7 +11,7 @@ import base64
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -30,10 +30,12 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.errors import lost_connection
 from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
 from django_outbox.messages import Message, read_json
+from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers
 from django_outbox.producer import insert, stored_aggregate_type, uuid7
 from django_outbox.routing import CELERY_TASKS, Kind, fitting_topic
@@ -232,12 +234,26 @@ def _write(
         available_at=due,
         is_fresh=True,
     )
-    stored = insert(database, row, payload, headers, keyed.key if keyed else None)
+    expires_first = partial(_expires_before, _moment(details.get("expires")))
+    stored = insert(database, row, payload, headers, keyed.key if keyed else None, expires_first)
     if keyed is not None and stored.key_outcome is not None:
         if stored.kind != Kind.CELERY_TASK:
             reason = f"is in use by a {stored.topic!r} message. Choose another name."
             raise InvalidKey(topic, "key", reason)
         keyed.outcome, keyed.task_id = stored.key_outcome, stored.correlation_id
+
+
+def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
+    """Return whether a stored task call expires before ``limit``, which is None for never."""
+    __traceback_hide__ = True
+    if waiting.kind != Kind.CELERY_TASK:
+        return False
+    message = Message(id=waiting.message_id, topic=waiting.topic, body=json.dumps(waiting.payload))
+    try:
+        expires = stored_call(message).expires
+    except EncryptionError:  # It may never be sent either.
+        return True
+    return expires is not None and (limit is None or expires < limit)
 
 
 @lru_cache(maxsize=1024)

@@ -45,6 +45,9 @@ def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResul
     The message is stored in the current transaction, or in a new one if none is open. If no
     transaction is open and the database is down, the task is sent directly and the key is ignored.
 
+    If a ``Unique`` call would be dropped in favour of one that ``expires`` earlier, it replaces that
+    call instead.
+
     :param signature: The signature of one task, such as ``reindex.s(7).set(countdown=30)``.
     :param key: A ``Replace`` or a ``Unique``.
     :returns: A ``KeyedResult`` with the task's ``AsyncResult`` and a ``KeyOutcome``. If the call

@@ -17,17 +17,14 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError
 from django.db.models import Q
 
-from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
-from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import OutboxError
 from django_outbox.logs import messages_in_words
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import Status
 from django_outbox.operations.audit import audited, described
-from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection
@@ -294,16 +291,20 @@ class ActionCommand(OutboxCommand):
             interruption_in_words(),
             ProgressLine(self.stderr, options["verbosity"]) as progress,
         ):
-            search = selection.search(
-                self.takes(selection, options),
-                is_tried=self.action.is_for_tried,
-                on_progress=progress.looked_through,
-            )
-            self._mention_dead_deliveries(selection)
-            if options["dry_run"]:
-                self._preview(selection, search, options)
-                return
-            done = self._apply_audited(selection, search, progress, options)
+            self.run(selection, progress, options)
+
+    def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
+        """Change the selected messages, or only count them with ``--dry-run``, and print the result."""
+        search = selection.search(
+            self.takes(selection, options),
+            is_tried=self.action.is_for_tried,
+            on_progress=progress.looked_through,
+        )
+        if options["dry_run"]:
+            self._preview(selection, search, options)
+            return
+        done = self._apply_audited(selection, search, progress, options)
+        progress.end()
         if not done.changed and not done.in_flight:
             self._say_nothing_matches(selection, options)
             return
@@ -353,21 +354,6 @@ class ActionCommand(OutboxCommand):
         """
         return found
 
-    def _mention_dead_deliveries(self, selection: Selection) -> None:
-        """Tell the user to run ``outbox_dead_letters`` if dead deliveries match the same filters.
-
-        This command does not change them, because their messages count as published.
-        """
-        if Status.DEAD not in selection.statuses or not uses_deliveries(outbox_settings()):
-            return
-        if selection.aggregate_type or selection.aggregate_id or selection.correlation_id:
-            return  # Dead letters cannot be selected by these.
-        if number := DeadDeliveries.stored_in(outbox_alias()).count_matching(selection):
-            self.stderr.write(
-                f"Dead deliveries that also match: {number:,}. This command does not change them."
-                f" Run outbox_dead_letters --{self.action.name} with the same filters."
-            )
-
     def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
         found: Counter[MessageGroup] = Counter()
         in_flight = 0
@@ -384,7 +370,7 @@ class ActionCommand(OutboxCommand):
         groups = self.groups(found, options)
         number = messages_in_words(groups.total())
         self.stdout.write(f"Would {self.action.name} {number} ({selection.describe()}).")
-        for line in _largest(groups):
+        for line in largest_groups(groups):
             self.stdout.write(line)
         if in_flight:
             self.stdout.write(
@@ -417,8 +403,13 @@ class ProgressLine:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """End the line on a terminal, so that other output can follow."""
         if self._has_written and self._is_terminal:
             self._stream.write("")
+        self._has_written = False
 
     def __call__(self, seen: int) -> None:
         """Report the number of messages processed so far."""
@@ -445,7 +436,7 @@ class ProgressLine:
             self._stream.write(f"{text} so far.")
 
 
-def _largest(groups: Counter[MessageGroup]) -> Iterator[str]:
+def largest_groups(groups: Counter[MessageGroup]) -> Iterator[str]:
     """Yield a line for each of the largest message groups, and one line for all other groups."""
     largest = sorted(groups.items(), key=lambda each: (-each[1], each[0]))
     for (status, topic, error), number in largest[:_GROUPS]:

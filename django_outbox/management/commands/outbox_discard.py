@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from django_outbox.management.arguments import ActionCommand
+from django_outbox.management.changing import ChangingCommand
 from django_outbox.operations.messages.changes import DISCARD
 
 
-class Command(ActionCommand):
+class Command(ChangingCommand):
     """Discards dead messages, or pending messages if ``--status pending`` is given."""
 
     help = (
         "Discards dead messages, or pending messages with --status pending. Discarded"
-        " messages are not published and no longer block later messages."
+        " messages are not published and no longer block later messages. With --consumer, it"
+        " discards the deliveries of one consumer instead."
     )
     action, done = DISCARD, "Discarded"
     reason_help = "A note that is stored with the messages and in the audit log. Do not include personal data."

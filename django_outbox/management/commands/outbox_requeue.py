@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from django_outbox.management.arguments import ActionCommand
+from django_outbox.management.changing import ChangingCommand
 from django_outbox.operations.messages.changes import REQUEUE
 
 
-class Command(ActionCommand):
+class Command(ChangingCommand):
     """Makes dead messages pending again. With ``--status pending``, retries failing messages now."""
 
     help = (
         "Makes dead messages due now and resets their attempts. With --status pending, it"
-        " retries failing messages now instead of after their backoff."
+        " retries failing messages now instead of after their backoff. With --consumer, it does the"
+        " same for the deliveries of one consumer."
     )
     action, done = REQUEUE, "Requeued"

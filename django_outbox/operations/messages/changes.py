@@ -220,6 +220,7 @@ def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
         attempts=0,
         available_at=DatabaseNow(),
         published_at=None,
+        replayed_at=DatabaseNow(),
         # cancel(), Replace and Unique must be able to tell that this message has been sent before.
         last_error=Case(
             When(last_error="", then=Value("replayed")),

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, ClassVar, Final
+from uuid import UUID
 
 from django.db import Error as DatabaseError
 from django.db import connections, router
@@ -18,6 +19,7 @@ from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
+from django_outbox.models import OutboxMessage
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.database import fan_out_failed
 from django_outbox.routing import matches
@@ -109,6 +111,9 @@ def create_deliveries(messages: Sequence[Message]) -> None:
     """Create a delivery for each message and each webhook endpoint that should receive it.
 
     Existing deliveries are left unchanged. The sending processes are then notified.
+
+    A message that ``outbox_replay`` has made pending again gets none. It would reach endpoints that
+    are newer than the event, and those whose delivery has been pruned.
     """
     addressed = []
     for message in messages:
@@ -125,10 +130,19 @@ def create_deliveries(messages: Sequence[Message]) -> None:
             retired_at is None or (message.created_at and message.created_at <= as_utc(retired_at))
         )
     ]
-    if rows:
+    replayed = _replayed({row.message_id for row in rows})
+    if rows := [row for row in rows if row.message_id not in replayed]:
         store_for(fan_out_alias()).insert(rows)
         # If the process dies here, the messages are not confirmed and all of this is repeated.
         Schedule(fan_out_alias()).mark_due({row.destination_id for row in rows})
+
+
+def _replayed(message_ids: set[UUID]) -> set[UUID]:
+    rows = OutboxMessage.objects.using(fan_out_alias()).filter(replayed_at__isnull=False)
+    ids = rows.values_list("message_id", flat=True)
+    return {
+        each for chunk in chunks(list(message_ids)) for each in ids.filter(message_id__in=chunk)
+    }
 
 
 def new_delivery(endpoint_id: int, message: Message, *, is_ordered: bool) -> NewDelivery:

@@ -1,0 +1,92 @@
+"""Retry or discard the deliveries that an operator selects for one consumer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from django.db.models import Exists, OuterRef, Q, QuerySet
+
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.destinations import has_deliveries, stored_consumers
+from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting_for_retry
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import OutboxError
+from django_outbox.models import Delivery, DeliveryStatus, Destination, Status
+from django_outbox.operations.messages.changes import CHUNK, DISCARD, Action, Changed, discard_line
+from django_outbox.operations.messages.selection import Selection
+
+
+def consumer_named(name: str) -> Destination:
+    """Return the stored consumer of the database transport, or raise ``OutboxError``."""
+    stored = list(stored_consumers().order_by("name")) if has_deliveries(outbox_alias()) else []
+    if found := next((each for each in stored if each.name == name), None):
+        return found
+    if not stored:
+        raise OutboxError(
+            "No consumer uses the database transport, so there are no deliveries. For a broker's"
+            " dead letters, use outbox_dead_letters."
+        )
+    raise OutboxError(
+        f"The database transport has no consumer {name!r}. Run outbox_consumers to list the"
+        " consumers. For Django tasks, the name is 'django-tasks'."
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class SelectedDeliveries:
+    """The deliveries that ``selection`` describes, for ``REQUEUE`` or ``DISCARD``.
+
+    The status and the error are those of the delivery, and the other filters apply to its message.
+    The status ``pending`` stands for every unfinished delivery.
+    """
+
+    action: Action
+    selection: Selection
+    consumers: QuerySet[Destination] | list[Destination]
+
+    def changeable(self) -> QuerySet[Delivery]:
+        """Return the selected deliveries that the action applies to."""
+        if self.action is DISCARD:
+            return self._matching().filter(is_discardable())
+        return self._matching().filter(State.DEAD.condition | is_waiting_for_retry())
+
+    def running(self) -> int:
+        """Return how many selected deliveries cannot be discarded because their handler is running."""
+        return (
+            self._matching().filter(State.STARTED.condition).count()
+            if self.action is DISCARD
+            else 0
+        )
+
+    def apply(self, reason: str, progress: Callable[[int], object]) -> Changed:
+        """Apply the action in chunks, and call ``progress`` with the number changed after each."""
+        store, rows = store_for(), self.changeable()
+        ordered = rows.order_by("id").values_list("id", flat=True)
+        changed = last = 0
+        while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
+            chunk = rows.filter(id__in=ids)
+            if self.action is DISCARD:
+                changed += store.discard(chunk, discard_line(reason))
+            else:
+                changed += store.retry_now(chunk) + store.requeue(chunk)
+            last = ids[-1]
+            progress(changed)
+        return Changed(changed, self.running())
+
+    def _matching(self) -> QuerySet[Delivery]:
+        selection, alias = self.selection, outbox_alias()
+        statuses = [DeliveryStatus.DEAD] * (Status.DEAD in selection.statuses)
+        if Status.PENDING in selection.statuses:
+            statuses += [DeliveryStatus.PENDING, DeliveryStatus.BLOCKED]
+        own = Selection(
+            topics=selection.topics, error=selection.error, message_ids=selection.message_ids
+        )
+        found: Q = own.dead_letter_filter(
+            alias, error="last_error", cause="last_cause", dead_at="finished_at"
+        )
+        of_message = replace(selection, statuses=frozenset(), topics=(), error="", message_ids=())
+        if of_message != Selection():
+            found &= Q(Exists(of_message.messages().filter(message_id=OuterRef("message_id"))))
+        rows = Delivery.objects.using(alias)
+        return rows.filter(found, destination__in=self.consumers, status__in=statuses)
