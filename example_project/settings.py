@@ -7,7 +7,8 @@ Two variables make a service of it: ``DATABASE_URL`` (PostgreSQL, MySQL, MariaDB
 
 ``SEND_RECEIPTS=true`` mails a receipt for each payment, which the relay prints on its console.
 ``STRIPE_WEBHOOK_SECRET`` records payments from Stripe's webhooks at ``/webhooks/stripe/``.
-``SEND_WEBHOOKS=true`` sends each issued invoice to the endpoints that you add for its customer in the admin.
+``SEND_WEBHOOKS=true`` sends each issued invoice to the endpoints of its customer. "View on site" on a customer in
+the admin opens the page on which the customer manages them.
 """
 
 from __future__ import annotations
@@ -182,6 +183,7 @@ if STRIPE_WEBHOOK_SECRET:
 SEND_WEBHOOKS = env.bool("SEND_WEBHOOKS", default=False)
 if SEND_WEBHOOKS:
     INSTALLED_APPS = list(dict.fromkeys([*INSTALLED_APPS, "django_outbox.webhooks"]))
+    INSTALLED_APPS.append("example_project.portal")
     OUTBOX["PUBLISHERS"] = {
         "default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"},
         **OUTBOX.get("PUBLISHERS", {}),

@@ -1,8 +1,8 @@
-"""The admin is the example's whole user interface."""
+"""The example's user interface: the admin and, with ``SEND_WEBHOOKS``, the customers' own pages."""
 
 from django.conf import settings
 from django.contrib import admin
-from django.urls import path
+from django.urls import include, path
 from django.views.generic import RedirectView
 
 urlpatterns = [
@@ -14,3 +14,6 @@ if settings.STRIPE_WEBHOOK_SECRET:
     from django_outbox.webhooks.incoming import webhook_view
 
     urlpatterns.append(path("webhooks/stripe/", webhook_view("stripe")))
+
+if settings.SEND_WEBHOOKS:
+    urlpatterns.append(path("portal/", include("example_project.portal.urls")))

@@ -21,10 +21,12 @@ if TYPE_CHECKING:
         replay_events,
         resend_event,
         resume_endpoint,
+        retry_now,
         rotate_secret,
         send_test_event,
         update_endpoint,
     )
+    from django_outbox.webhooks.outgoing.history import events_of
     from django_outbox.webhooks.outgoing.publisher import WebhookPublisher
     from django_outbox.webhooks.outgoing.retirement import orphaned_endpoints, retire_endpoints
 
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 _HOMES = {
     "TENANT": "declarations",
     "WebhookPublisher": "publisher",
+    "events_of": "history",
     "orphaned_endpoints": "retirement",
     "retire_endpoints": "retirement",
     "webhook_event": "declarations",
@@ -45,12 +48,14 @@ __all__ = [
     "delete_endpoint",
     "disable_endpoint",
     "endpoints_of",
+    "events_of",
     "orphaned_endpoints",
     "pause_endpoint",
     "replay_events",
     "resend_event",
     "resume_endpoint",
     "retire_endpoints",
+    "retry_now",
     "rotate_secret",
     "send_test_event",
     "update_endpoint",

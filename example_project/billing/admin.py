@@ -2,9 +2,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from django.conf import settings
 from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
+from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.admin import BlindSearchMixin
@@ -19,6 +21,11 @@ class CustomerAdmin(BlindSearchMixin, admin.ModelAdmin):
     list_display = ["__str__", "name", "email"]
     blind_search_fields = ["tax_id"]
     sortable_by = ["__str__"]
+
+    def get_view_on_site_url(self, obj: Customer | None = None) -> str | None:
+        return (
+            reverse("portal:endpoints", args=[obj.pk]) if obj and settings.SEND_WEBHOOKS else None
+        )
 
 
 class InvoiceLineInline(admin.TabularInline):

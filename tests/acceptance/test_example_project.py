@@ -100,6 +100,13 @@ def test_an_issued_invoice_reaches_its_customers_endpoint(tmp_path: Path) -> Non
     assert "{'id': 1}" in manage_well("shell", "-c", WEBHOOK, **variables)
 
 
+def test_the_customers_page_for_webhooks_passes_its_tests(tmp_path: Path) -> None:
+    variables = {"DATABASE_URL": f"sqlite:///{tmp_path / 'db.sqlite3'}", "SEND_WEBHOOKS": "true"}
+    told = manage_well("test", "example_project.portal", **variables)
+    assert "OK" in told
+    assert "skipped" not in told
+
+
 def test_the_example_passes_its_tests_on_postgresql() -> None:
     services.require(services.POSTGRESQL_URL, "PostgreSQL")
     # Django makes a database of its own for the tests: this name with "test_" before it.

@@ -15,6 +15,7 @@ from uuid import UUID, uuid4
 from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied, ValidationError
+from django.core.paginator import Paginator
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -37,6 +38,7 @@ from django_outbox.webhooks.outgoing import endpoints as api
 from django_outbox.webhooks.outgoing.bulk_replay import BulkReplay
 from django_outbox.webhooks.outgoing.declarations import owner_models
 from django_outbox.webhooks.outgoing.forms import EndpointForm, ReplayForm, RotationForm
+from django_outbox.webhooks.outgoing.history import EventStatus, events_of
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.policy import ErrorClass
 
@@ -64,9 +66,10 @@ def _only_tenant() -> str | None:
 
 
 def _visible_endpoints() -> QuerySet[Endpoint]:
-    endpoints = Endpoint.objects.using(outbox_alias()).defer("url", "secret", "old_secrets")
+    endpoints = Endpoint.objects.using(outbox_alias()).defer(*Endpoint.ENCRYPTED)
     tenant = _only_tenant()
-    return endpoints if tenant is None else endpoints.filter(tenant=tenant)
+    # A retired endpoint may be that of an earlier tenant with the same name.
+    return endpoints if tenant is None else endpoints.filter(tenant=tenant, retired_at=None)
 
 
 def _counted(deliveries: QuerySet[Delivery]) -> str:
@@ -77,6 +80,13 @@ def _counted(deliveries: QuerySet[Delivery]) -> str:
 def _test(endpoint: Endpoint, form: Any) -> str:
     return gettext("The test event %(id)s is queued. Its result appears under Attempts.") % {
         "id": api.send_test_event(endpoint)
+    }
+
+
+def _retry(endpoint: Endpoint, form: Any) -> str:
+    count = api.retry_now(endpoint)
+    return ngettext("%(count)d event is queued.", "%(count)d events are queued.", count) % {
+        "count": count
     }
 
 
@@ -124,6 +134,12 @@ _OPERATIONS: Final = {
         _("Send a test event"),
         _("Only this endpoint receives the event, which has the type webhook-endpoint.test."),
         _test,
+        (_ACTIVE,),
+    ),
+    "retry": _Operation(
+        _("Retry now"),
+        _("The events that wait for a retry are sent at once. Each retry counts as an attempt."),
+        _retry,
         (_ACTIVE,),
     ),
     "pause": _Operation(
@@ -185,7 +201,7 @@ class EndpointAdmin(_ModelAdmin):
     form = EndpointForm
     action_form = ThemedActionForm
     list_display = ("__str__", "owner", "description", "state", "failing_since", "last_error")
-    list_filter = ("state", "is_failing")
+    list_filter = ("state", "is_failing", ("retired_at", admin.EmptyFieldListFilter))
     search_fields = ("owner__exact", "description")
     search_help_text = _("Search by owner or description.")
     ordering = ("-pk",)
@@ -230,9 +246,13 @@ class EndpointAdmin(_ModelAdmin):
         main = ("owner", "description", "url" if sees_url else "host", "topics", "personal_fields")
         model = ["owner_model"] * (bool(obj.owner_model) if obj else any(owner_models()))
         status = ("state", "disabled_reason", "failing_since", "last_error", "waiting", "missed")
+        retired = ["retired_at"] * bool(obj and obj.retired_at)
+        headers = ["header_names"] * bool(obj) + ["headers"] * sees_url
+        headers += ["delete_headers"] * bool(obj and sees_url)
         return [
             (None, {"fields": (*model, *main)}),
-            *([(_("Status"), {"fields": status})] if obj else []),
+            *([(_("Status"), {"fields": (*retired, *status)})] if obj else []),
+            (_("Headers"), {"fields": headers}),
             (_("Order and limits"), {"fields": ("ordered", "max_concurrency", "rate_limit")}),
         ]
 
@@ -241,6 +261,8 @@ class EndpointAdmin(_ModelAdmin):
         return (
             *(
                 "host",
+                "header_names",
+                "retired_at",
                 "state",
                 "disabled_reason",
                 "failing_since",
@@ -255,10 +277,11 @@ class EndpointAdmin(_ModelAdmin):
         )
 
     def get_form(self, request: HttpRequest, obj: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Return the form class, without the URL field if the user may not change the endpoint's URL."""
+        """Return the form class, without the URL and the headers if the user may not change the URL."""
         form = super().get_form(request, obj, *args, **kwargs)
         if obj is not None and not self._may_change_url(request, obj):
-            form.base_fields.pop("url", None)
+            for name in ("url", "headers", "delete_headers"):
+                form.base_fields.pop(name, None)
         return form
 
     def _may_change_url(self, request: HttpRequest, endpoint: Endpoint) -> bool:
@@ -266,10 +289,10 @@ class EndpointAdmin(_ModelAdmin):
         is_granting = bool(endpoint.personal_fields) and not _may(request, "grant")
         return self.has_change_permission(request, endpoint) and not is_granting
 
-    @method_decorator(sensitive_post_parameters("url"))
+    @method_decorator(sensitive_post_parameters("url", "headers"))
     @sensitive_variables()
     def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        """Show or save the form, and keep the endpoint's URL out of error reports."""
+        """Show or save the form, and keep the endpoint's URL and headers out of error reports."""
         return super().changeform_view(request, *args, **kwargs)
 
     def render_change_form(
@@ -284,6 +307,7 @@ class EndpointAdmin(_ModelAdmin):
                 for name, each in _OPERATIONS.items()
                 if endpoint.state in each.states and _may(request, each.permission)
             ]
+            context["buttons"].append((_("Events"), self._address("events", endpoint.pk)))
             if self.admin_site.is_registered(Attempt) and request.user.has_perm(
                 f"{_APP}.view_attempt"
             ):
@@ -323,6 +347,11 @@ class EndpointAdmin(_ModelAdmin):
     def host(self, endpoint: Endpoint) -> str:
         """Return only the host of the endpoint's URL, because the rest may contain a token."""
         return urlsplit(str(endpoint.url)).hostname or ""
+
+    @admin.display(description=_("stored headers"))
+    def header_names(self, endpoint: Endpoint) -> str:
+        """Return the names of the endpoint's own headers, without their values."""
+        return ", ".join(endpoint.header_names) or self.get_empty_value_display()
 
     @admin.display(description=_("waiting events"))
     def waiting(self, endpoint: Endpoint) -> str:
@@ -380,7 +409,7 @@ class EndpointAdmin(_ModelAdmin):
         self.message_user(request, text % {"action": operation.label, "count": count}, level)
 
     def get_urls(self) -> list[URLPattern]:
-        """Return Django's URL patterns, preceded by the pages for actions and a replay's progress."""
+        """Return Django's URL patterns, preceded by the pages for actions, events and a replay's progress."""
 
         def view(request: HttpRequest, pk: int, name: str) -> HttpResponse:
             return self._operate(request, pk, name)
@@ -396,9 +425,32 @@ class EndpointAdmin(_ModelAdmin):
         own = path("<int:pk>/operate/<slug:name>/", guarded, name=f"{_APP}_endpoint_operate")
         return [
             own,
+            path(
+                "<int:pk>/events/",
+                self.admin_site.admin_view(self._events),
+                name=f"{_APP}_endpoint_events",
+            ),
             path("progress/<uuid:key>/", steps, name=f"{_APP}_endpoint_progress"),
             *super().get_urls(),
         ]
+
+    def _events(self, request: HttpRequest, pk: int) -> HttpResponse:
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        if (endpoint := self.get_object(request, str(pk))) is None:
+            raise Http404
+        events, status = events_of(endpoint), request.GET.get("status", "")
+        if status in EventStatus.values:
+            events = events.filter(status=status)
+        page = Paginator(events, self.list_per_page).get_page(request.GET.get("page"))
+        context = {
+            "title": _("Events"),
+            "status": status,
+            "statuses": [("", _("all")), *EventStatus.choices],
+            "page": page,
+            "events": [(each, EventStatus(each.status).label) for each in page],
+        }
+        return self._page(request, endpoint, "events", context)
 
     @sensitive_variables()
     def _operate(self, request: HttpRequest, pk: int, name: str) -> HttpResponse:
@@ -426,19 +478,26 @@ class EndpointAdmin(_ModelAdmin):
                     self.message_user(request, answer, messages.SUCCESS)
                     return HttpResponseRedirect(self._address("change", pk))
                 secret = answer  # Not a message, because messages can be stored in cookies.
-        request.current_app = self.admin_site.name
-        context = self.admin_site.each_context(request) | {
-            "opts": self.opts,
-            "media": self.media,
+        context = {
             "title": operation.label,
-            "subtitle": str(endpoint),
             "explanation": operation.explanation,
             "form": form,
             "secret": secret,
             "key": uuid4(),
-            "back": self._address("change", pk),
         }
-        return TemplateResponse(request, f"admin/{_APP}/endpoint/operate.html", context)
+        return self._page(request, endpoint, "operate", context)
+
+    def _page(
+        self, request: HttpRequest, endpoint: Endpoint, name: str, context: dict[str, Any]
+    ) -> HttpResponse:
+        request.current_app = self.admin_site.name
+        shared = self.admin_site.each_context(request) | {
+            "opts": self.opts,
+            "media": self.media,
+            "subtitle": str(endpoint),
+            "back": self._address("change", endpoint.pk),
+        }
+        return TemplateResponse(request, f"admin/{_APP}/endpoint/{name}.html", shared | context)
 
     def _address(self, page: str, *args: object) -> str:
         return reverse(f"admin:{_APP}_endpoint_{page}", args=args, current_app=self.admin_site.name)
@@ -491,7 +550,7 @@ class AttemptAdmin(ReadOnlyAdmin[Attempt]):
     def get_queryset(self, request: HttpRequest) -> QuerySet[Attempt]:
         """Return the attempts of the active tenant's endpoints, or all if no tenant is active."""
         attempts, tenant = Attempt.objects.using(outbox_alias()).defer("response"), _only_tenant()
-        return attempts if tenant is None else attempts.filter(endpoint__tenant=tenant)
+        return attempts if tenant is None else attempts.filter(endpoint__in=_visible_endpoints())
 
     def get_fields(self, request: HttpRequest, obj: Attempt | None = None) -> Any:
         """Return the fields of an attempt's page: the list's columns and the endpoint's response.

@@ -129,8 +129,8 @@ def endpoints_of(owner: Model | str | int | UUID | Owner) -> QuerySet[Endpoint]:
 def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
     """Change the ``url``, the ``topics`` or the options that ``create_endpoint`` takes.
 
-    Events that are already waiting go to the new URL, with the new ``personal_fields``. New
-    ``topics`` and a new value of ``ordered`` apply only to later events.
+    Events that are already waiting go to the new URL, with the new ``personal_fields``, and a new URL
+    has the effect of ``retry_now``. New ``topics`` and a new value of ``ordered`` apply only to later events.
 
     ``headers`` replaces all extra headers. If the URL gets another host or port and you do not pass
     ``headers``, the stored ones are deleted.
@@ -147,6 +147,8 @@ def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
             if not keeps_headers(old_url, new["url"]):
                 new.setdefault("secret_headers", None)
         is_faster = (new.get("rate_limit", row.rate_limit) or inf) > (row.rate_limit or inf)
+        if is_moved and row.state != EndpointState.DISABLED:
+            _hasten(_deliveries(endpoint))
         if is_moved or is_faster:
             _mark_due(endpoint, ends_wait=True)
         save(**new)
@@ -244,6 +246,26 @@ def send_test_event(endpoint: Endpoint) -> UUID:
     return message.id
 
 
+def retry_now(endpoint: Endpoint) -> int:
+    """Make the events that wait for a retry due at once, and return their number.
+
+    The endpoint also stops waiting after a failure. Each retry counts as an attempt. Events that have
+    used all their attempts need ``replay_events``. A paused endpoint gets the events when it is resumed.
+
+    :raises ValidationError: If the endpoint is disabled.
+    """
+    with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED, ends_wait=True):
+        return _hasten(_deliveries(endpoint))
+
+
+def _hasten(deliveries: DeliveryQuerySet) -> int:
+    return (
+        deliveries.open()
+        .filter(lease_token=None, available_at__gt=DatabaseNow())
+        .update(available_at=DatabaseNow())
+    )
+
+
 def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
     """Queue one event to be sent to the endpoint again, under the same id.
 
@@ -324,7 +346,9 @@ def _deliveries(endpoint: Endpoint) -> DeliveryQuerySet:
 
 
 @contextmanager
-def _sending_to(endpoint: Endpoint, *states: EndpointState) -> Iterator[None]:
+def _sending_to(
+    endpoint: Endpoint, *states: EndpointState, ends_wait: bool = False
+) -> Iterator[None]:
     """Wrap code that queues events for an endpoint, and notify the sending processes afterwards.
 
     :raises ValidationError: If the endpoint is not in one of ``states``. The block then does not
@@ -342,7 +366,7 @@ def _sending_to(endpoint: Endpoint, *states: EndpointState) -> Iterator[None]:
             params={"id": endpoint.pk, "state": EndpointState(state).label},
         )
     yield
-    _mark_due(endpoint)
+    _mark_due(endpoint, ends_wait=ends_wait)
 
 
 def _set_state(endpoint: Endpoint, state: EndpointState, only_from: list[EndpointState]) -> bool:

@@ -33,12 +33,49 @@ class LinesField(forms.Field):
         return "\n".join(value) if isinstance(value, list) else value
 
 
+class _BlankTextarea(forms.Textarea):
+    """A text area that never shows its value, not even when the form has errors."""
+
+    def format_value(self, value: Any) -> None:
+        return None
+
+
+class HeadersField(forms.Field):
+    """A write-only form field for HTTP headers, which the user enters as ``Name: value``, one per line."""
+
+    widget = _BlankTextarea(attrs={"rows": 2, "class": "vLargeTextField", "autocomplete": "off"})
+
+    def to_python(self, value: Any) -> dict[str, str]:
+        """Return the values by name."""
+        __traceback_hide__ = True
+        lines = [line.partition(":") for line in (value or "").splitlines() if line.strip()]
+        headers = {name.strip(): text for name, _colon, text in lines}
+        if len(headers) < len(lines) or not all(colon for _name, colon, _text in lines):
+            raise ValidationError(
+                _("Enter each header once, in the form “Name: value”."), "invalid"
+            )
+        return headers
+
+    def has_changed(self, initial: Any, data: Any) -> bool:
+        """Return whether anything was entered."""
+        return bool(data and data.strip())
+
+
 class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only for the type checker
     """Validates an endpoint by the same rules as the Python API. The admin saves it through that API."""
 
     url = forms.CharField(
         label=_("URL"), widget=forms.TextInput(attrs={"class": "vURLField", "autocomplete": "off"})
     )
+    headers = HeadersField(
+        label=_("New headers"),
+        required=False,
+        help_text=_(
+            "One on each line, such as “Authorization: Bearer …”. They replace all stored headers, and are never"
+            " shown again. The stored headers are deleted if you change the host or the port."
+        ),
+    )
+    delete_headers = forms.BooleanField(label=_("Delete the stored headers"), required=False)
     topics = LinesField(label=_("Topics"))
     personal_fields = LinesField(
         label=_("Granted personal fields"),
@@ -88,12 +125,16 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
             cleaned(self.values_to_save())
         except ValidationError as error:
             self.add_error(None, error)
+        if self.errors and self.cleaned_data.get("headers"):
+            self.add_error("headers", _("Enter the headers again, because they are never shown."))
 
     def values_to_save(self) -> dict[str, Any]:
         """Return the arguments for ``create_endpoint``, or the changed ones for ``update_endpoint``."""
         values = dict(self.cleaned_data)
+        deletes_headers = values.pop("delete_headers", False)
         if self.instance.pk is not None:
-            return {name: values[name] for name in self.changed_data if name in values}
+            changed = {name: values[name] for name in self.changed_data if name in values}
+            return {"headers": {}, **changed} if deletes_headers else changed
         label = values.pop("owner_model", "")
         if label and "owner" in values:
             values["owner"] = apps.get_model(label)(pk=values["owner"])

@@ -32,6 +32,7 @@ _ACTIONS = {
     "webhooks.disable": _("Disable a webhook endpoint"),
     "webhooks.test": _("Send test webhooks"),
     "webhooks.resend": _("Resend webhooks"),
+    "webhooks.retry": _("Retry webhooks now"),
     "webhooks.replay": _("Replay webhooks"),
     "webhooks.secret": _("Reveal a webhook secret"),
     "webhooks.rotate": _("Rotate a webhook secret"),

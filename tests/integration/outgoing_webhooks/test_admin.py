@@ -8,6 +8,7 @@ from django.urls import reverse
 from django_outbox import webhooks
 from django_outbox.models import AuditEntry, Destination
 from django_outbox.webhooks.models import Attempt, Endpoint
+from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
 from tests.support.tenants import HOOK, tenant
 from tests.support.webhooks import place, send
 
@@ -175,3 +176,54 @@ def test_a_tenant_sees_only_its_own_endpoints(endpoint, settings, receiver):
         assert not client.get(page("attempt_changelist")).context["cl"].result_list
         assert operate(client, theirs, "secret").status_code == 404
     assert len(client.get(page("endpoint_changelist")).context["cl"].result_list) == 2
+
+
+def test_headers_can_be_written_but_not_read(database, receiver):
+    client, form = staff(), {**FORM, "url": receiver.url()}
+    token = {"headers": "Authorization: Bearer private\r\n\r\nX-Url: a:b"}
+    for wrong in (
+        {**token, "topics": "unknown"},
+        {"headers": "private"},
+        {"headers": "Host: private"},
+    ):
+        answer = client.post(page("endpoint_add"), form | wrong)
+        assert "headers" in answer.context["adminform"].form.errors
+        assert "private" not in answer.text
+    client.post(page("endpoint_add"), form | token)
+    change = page("endpoint_change", Endpoint.objects.get().pk)
+    for viewer in client, staff("view_endpoint"):
+        text = viewer.get(change).text
+        assert ("Authorization, X-Url" in text, "private" in text) == (True, False)
+    for values in ({"description": "kept"}, {"delete_headers": "on"}):
+        assert client.post(change, form | values).status_code == 302
+        place(), send()
+    assert [each.headers.get("x-url") for each in receiver.requests] == ["a:b", None]
+    assert "private" not in str([*LogEntry.objects.values(), *AuditEntry.objects.values()])
+
+
+def test_events_are_listed_and_retried(endpoint, receiver):
+    made, client = endpoint(), staff()
+    delivered, _ = place(), send()
+    receiver.answers["/"] = 503
+    failed, _ = place(), send()
+    address = page("endpoint_events", made.pk)
+    assert address in client.get(page("endpoint_change", made.pk)).text
+    assert staff("view_attempt").get(address).status_code == 403
+    assert str(delivered) in client.get(address, {"page": "odd"}).text
+    text = client.get(address, {"status": "retrying"}).text
+    assert [str(each) in text for each in (failed, "HTTP 503", delivered)] == [True, True, False]
+    assert operate(staff("view_endpoint"), made, "retry").status_code == 403
+    assert operate(client, made, "retry").status_code == 302
+    assert send() == 1
+
+
+def test_a_tenant_does_not_see_the_endpoints_of_its_predecessor(endpoint, settings):
+    settings.OUTBOX_TENANTS, client = HOOK, staff()
+    with tenant("acme"):
+        made, _ = endpoint(), place()
+    send(), retire_endpoints_of_tenant("acme")
+    assert "Retired at" in client.get(page("endpoint_change", made.pk)).text
+    with tenant("acme"):
+        assert client.get(page("endpoint_events", made.pk)).status_code == 404
+        for name in ("endpoint", "attempt"):
+            assert not client.get(page(f"{name}_changelist")).context["cl"].result_list

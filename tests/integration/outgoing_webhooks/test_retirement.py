@@ -10,6 +10,7 @@ from django_outbox.models import AuditEntry
 from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
+from tests.conftest import EVERY_DATABASE
 from tests.support.tenants import HOOK, SharedTables, tenant
 from tests.support.webhooks import place, send
 
@@ -24,6 +25,7 @@ def user(pk=7):
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_a_successor_inherits_nothing(endpoint, receiver, model_owners, settings, use_tz):
     settings.USE_TZ = use_tz
     endpoint("/old", owner=user()), endpoint("/group", owner=Group.objects.create(pk=7))

@@ -1,0 +1,82 @@
+"""List the events of one endpoint with their status, in terms that can be shown to its owner."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, Final
+
+from django.db import connections, models
+from django.db.models import Case, F, Q, QuerySet, Value, When
+from django.db.models.functions import Coalesce, Greatest
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.webhooks.outgoing.models import Attempt, Endpoint
+
+
+class EventStatus(models.TextChoices):
+    """The values of ``status`` in the rows of ``events_of()``."""
+
+    WAITING = "waiting", _("waiting")
+    RETRYING = "retrying", _("retrying")
+    DELIVERED = "delivered", _("delivered")
+    MISSED = "missed", _("missed")
+    CANCELLED = "cancelled", _("cancelled")
+
+
+_HAS_FAILED: Final = Q(status=DeliveryStatus.PENDING, attempts__gt=0) & ~Q(last_error="")
+_STATUS: Final = Case(
+    When(status=DeliveryStatus.DONE, then=Value(EventStatus.DELIVERED.value)),
+    When(status=DeliveryStatus.DEAD, then=Value(EventStatus.MISSED.value)),
+    When(status=DeliveryStatus.DISCARDED, then=Value(EventStatus.CANCELLED.value)),
+    When(_HAS_FAILED, then=Value(EventStatus.RETRYING.value)),
+    default=Value(EventStatus.WAITING.value),
+)
+# The last_error of a discarded delivery may be an operator's note.
+_ERROR: Final = Case(
+    When(_HAS_FAILED | Q(status=DeliveryStatus.DEAD), then=F("last_error")),
+    default=Value(""),
+    output_field=models.TextField(),
+)
+# A pause moves available_at thousands of years into the future.
+_NEXT_ATTEMPT: Final = Case(
+    When(
+        _HAS_FAILED & Q(available_at__lt=DatabaseNow() + timedelta(days=36_500)),
+        then=Greatest("available_at", Coalesce("destination__not_before", "available_at")),
+    )
+)
+
+
+def events_of(endpoint: Endpoint) -> QuerySet[Any, Any]:
+    """Return the events that were meant for the endpoint and are still stored, newest first.
+
+    The result is a queryset of named tuples, which you can filter, slice and paginate. Each has
+    ``message_id``, ``topic``, ``created_at``, ``status``, ``attempts``, ``error``, ``next_attempt_at`` and
+    ``finished_at``. ``status`` is ``waiting``, ``retrying``, ``delivered``, ``missed`` or ``cancelled``.
+    """
+    stored = ("message_id", "topic", "created_at", "attempts", "finished_at")
+    # After values(), an annotation may take the name of a column. Later filters then use the annotation.
+    rows = _deliveries(endpoint).order_by("-id").values(*stored)
+    shown: QuerySet[Any, Any] = rows.annotate(error=_ERROR, next_attempt_at=_NEXT_ATTEMPT)
+    shown = shown.annotate(status=_STATUS)
+    return shown.values_list(*stored, "status", "error", "next_attempt_at", named=True)
+
+
+def _deliveries(endpoint: Endpoint) -> QuerySet[Delivery]:
+    """Return the endpoint's deliveries without reading those of all other destinations."""
+    alias = outbox_alias()
+    own = Delivery.objects.using(alias).filter(destination_id=endpoint.pk)
+    if not connections[alias].features.supports_partial_indexes:
+        return own
+    # Each status has its own partial index. An index of the done deliveries would slow down every consumer, so
+    # they are found through the attempt log.
+    attempted = Attempt.objects.using(alias).filter(endpoint_id=endpoint.pk).values("message_id")
+    others = (
+        own.filter(status=each).values("id")
+        for each in DeliveryStatus
+        if each != DeliveryStatus.DONE
+    )
+    ids = own.filter(message_id__in=attempted).values("id").union(*others)
+    return Delivery.objects.using(alias).filter(id__in=ids)

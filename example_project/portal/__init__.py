@@ -1,0 +1,1 @@
+"""The pages on which a customer manages its own webhook endpoints."""
