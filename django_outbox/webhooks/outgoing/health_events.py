@@ -6,6 +6,7 @@ import logging
 from contextlib import nullcontext
 from typing import Any, Final
 
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.event_types.registry import event_type
@@ -15,6 +16,7 @@ from django_outbox.producer import enqueue
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.declarations import OwnerKey
+from django_outbox.webhooks.outgoing.models import Endpoint
 from django_outbox.webhooks.outgoing.policy import Change, Health
 
 logger = logging.getLogger("django_outbox.webhooks")
@@ -56,7 +58,8 @@ def announce(
 
     The event is written in the current transaction and in the endpoint's tenant. If
     ``HEALTH_EVENTS`` is off, no event is written. If the outbox refuses the event or the tenant is
-    unknown, that is logged and not raised.
+    unknown, that is logged and not raised. A retired endpoint gets no event either, because its owner's
+    key may belong to somebody else by now.
     """
     extra = {"endpoint_id": endpoint_id}
     if change is Change.RECOVERED:
@@ -79,7 +82,10 @@ def announce(
             health.last_error,
             extra={"event": "webhook_endpoint_disabled", **extra},
         )
-    if not webhook_settings().health_events:
+    retired = Endpoint.objects.using(outbox_alias()).filter(
+        pk=endpoint_id, retired_at__isnull=False
+    )
+    if not webhook_settings().health_events or retired.exists():
         return
     payload = {
         "endpoint_id": endpoint_id,

@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any, Final
 
 from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import (
@@ -16,9 +17,9 @@ from django_outbox.event_types.sealing import (
     personal_members,
     sealed_members,
 )
-from django_outbox.event_types.sensitive_fields import Mark
+from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.messages import Message, read_json
-from django_outbox.tenants import in_tenant_of
+from django_outbox.tenants import UnknownTenant, in_tenant_of
 from django_outbox.webhooks.outgoing.declarations import webhook_topics
 
 #: The entry in ``Endpoint.personal_fields`` that allows an endpoint to receive every personal
@@ -97,7 +98,19 @@ def _with_granted_fields(message: Message, grants: Sequence[str]) -> str:
         else:
             to_decrypt += sealed_members(member.value, member.pointer)
     if to_decrypt:
-        with in_tenant_of(message):
-            open_members(to_decrypt, keyring(), message.topic, message.id)
+        _decrypt(to_decrypt, message)
         null_erased(holder)
     return json.dumps(holder[0], separators=(",", ":"))
+
+
+def _decrypt(members: Sequence[Member], message: Message) -> None:
+    __traceback_hide__ = True
+    try:
+        with in_tenant_of(message):
+            open_members(members, keyring(), message.topic, message.id)
+    except UnknownTenant as missing:
+        # The last events of a deleted tenant are still sent, unless their keys were deleted with it.
+        try:
+            open_members(members, keyring(), message.topic, message.id)
+        except EncryptionError:
+            raise missing from None

@@ -5,8 +5,8 @@ from django.contrib.auth.models import Group, User
 from django.db import connection, transaction
 from django.db.models.deletion import Collector
 
-from django_outbox import webhooks
-from django_outbox.models import AuditEntry
+from django_outbox import enqueue, webhooks
+from django_outbox.models import AuditEntry, OutboxMessage
 from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
@@ -84,6 +84,26 @@ def test_a_tenants_endpoints_are_retired_together(endpoint, receiver, settings):
         with tenant(name):
             place(n=2)
     assert received(receiver) == [("/acme", 1), ("/beta", 1), ("/beta", 2)]
+
+
+def test_the_last_event_of_a_deleted_tenant_has_its_granted_fields(
+    endpoint, receiver, settings, monkeypatch
+):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("beta"), transaction.atomic():
+        endpoint(personal_fields=["/email"])
+        enqueue("person.added", {"account": "a", "email": "ada@example.com"})
+    retire_endpoints_of_tenant("beta")
+    monkeypatch.setattr(SharedTables, "names", lambda self: ["acme"])
+    send()
+    assert [each.data["email"] for each in receiver.requests] == ["ada@example.com"]
+
+
+def test_a_successor_is_not_told_about_a_retired_endpoint(endpoint, receiver):
+    made, receiver.answers["/"] = endpoint(), 410
+    place(), webhooks.retire_endpoints("a"), send()
+    assert Endpoint.objects.get(pk=made.pk).state == "disabled"
+    assert OutboxMessage.objects.get().topic == "order.placed"
 
 
 def test_a_shared_owner_is_retired_in_every_tenant(endpoint, model_owners, settings):
