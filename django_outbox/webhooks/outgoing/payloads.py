@@ -7,9 +7,12 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, Final
 
+from django.db import DatabaseError
+
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper
+from django_outbox.encryption.keys.fingerprints import is_missing_table
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import (
     null_erased,
@@ -112,5 +115,7 @@ def _decrypt(members: Sequence[Member], message: Message) -> None:
         # The last events of a deleted tenant are still sent, unless their keys were deleted with it.
         try:
             open_members(members, keyring(), message.topic, message.id)
-        except EncryptionError:
+        except (EncryptionError, DatabaseError) as error:
+            if isinstance(error, DatabaseError) and not is_missing_table(error):
+                raise
             raise missing from None

@@ -6,6 +6,7 @@ import random
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, fields
+from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
 from django.db.models import F
@@ -57,13 +58,18 @@ def record(store: DeliveryStore, sent: Sequence[Sent], unhealthy: set[int]) -> l
         if delivery.message is not None
     ]
 
+    failing = Endpoint.objects.using(database.alias).filter(
+        pk__in={each.target.id for each in failed}
+    )
+
     def write() -> None:
+        revisions = dict(failing.values_list("pk", "revision"))
         with database.transaction() as cursor:
             database.walk_indexes(cursor)
             if succeeded:
                 store.finish(succeeded)
             for each in failed:
-                _settle_failure(store, each)
+                _settle_failure(store, each, revisions.get(each.target.id))
             log_attempts(database, cursor, attempts)
             _update_health(database.alias, [each for each in sent if each.target.id in unhealthy])
 
@@ -110,13 +116,15 @@ def record_unreadable(store: DeliveryStore, ids: Collection[int]) -> None:
         )
 
 
-def _settle_failure(store: DeliveryStore, sent: Sent) -> None:
-    _, delivery, result = sent
+def _settle_failure(store: DeliveryStore, sent: Sent, revision: int | None) -> None:
+    target, delivery, result = sent
     attempts, jitter = delivery.failures + 1, random.random()  # noqa: S311 - spreads load
     delay = next_delay(attempts, result, webhook_settings().retry_delays, jitter)
     if delay is None:
         store.end(delivery, DeliveryStatus.DEAD, attempts, result.summary)
     else:
+        # If the endpoint was changed during the request, its URL may have been corrected.
+        delay = delay if revision == target.revision else timedelta(0)
         store.retry(delivery, delay, attempts, result.summary)
 
 

@@ -156,10 +156,14 @@ class Schedule:
         held = self._destinations.filter(pk__in=ids, lease_token=lease.token)
         self._database.retrying(lambda: held.update(lease_expires_at=_after(lease.seconds)))
 
-    def release(self, waits: Mapping[int, float], lease: Lease) -> None:
+    def release(
+        self, waits: Mapping[int, float], lease: Lease, revisions: Mapping[int, int] | None = None
+    ) -> None:
         """End the lease on endpoints, and store when each of them is next due.
 
         ``waits`` maps each endpoint's id to the seconds for which it must not get another request.
+        ``revisions`` says with which revision of each endpoint that wait was computed. The wait of an
+        endpoint that has changed since is dropped, because it may belong to an old URL or rate limit.
         """
 
         def release() -> None:
@@ -168,7 +172,11 @@ class Schedule:
                 # All rows are locked first, in the same order as by the fan-out.
                 rows = self._destinations.filter(pk__in=waits).select_for_update().order_by("pk")
                 tokens = list(rows.values_list("pk", "lease_token"))
-                self._hold_back({each: wait for each, wait in waits.items() if wait > 0})
+                held = {each: wait for each, wait in waits.items() if wait > 0}
+                for pk, revision in self.revisions(held if revisions else (), lease).items():
+                    if revisions and revision != revisions[pk]:
+                        del held[pk]
+                self._hold_back(held)
                 ids = [pk for pk, token in tokens if token == lease.token]
                 for due_at, same in self._next_due(ids).items():
                     self._destinations.filter(pk__in=same).update(

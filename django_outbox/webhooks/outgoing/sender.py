@@ -258,7 +258,8 @@ class Sender:
             if turn.is_over
         }
         if waits:
-            self._schedule.release(waits, self._lease)
+            revisions = {pk: self._turns[pk].target.revision for pk in waits}
+            self._schedule.release(waits, self._lease, revisions)
             for endpoint_id in waits:
                 self._dispatcher.retire(self._turns.pop(endpoint_id).channel)
             self._look_at, self._poll = min(self._look_at, now + min(waits.values())), 0.0
