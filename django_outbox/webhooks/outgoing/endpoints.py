@@ -147,8 +147,8 @@ def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
             if not keeps_headers(old_url, new["url"]):
                 new.setdefault("secret_headers", None)
         is_faster = (new.get("rate_limit", row.rate_limit) or inf) > (row.rate_limit or inf)
-        if is_moved and row.state != EndpointState.DISABLED:
-            _hasten(_deliveries(endpoint))
+        if is_moved:  # Until the commit, further requests can fail at the old URL.
+            _after_commit(partial(store_for().retry_now, _deliveries(endpoint)))
         if is_moved or is_faster:
             _mark_due(endpoint, ends_wait=True)
         save(**new)
@@ -255,15 +255,7 @@ def retry_now(endpoint: Endpoint) -> int:
     :raises ValidationError: If the endpoint is disabled.
     """
     with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED, ends_wait=True):
-        return _hasten(_deliveries(endpoint))
-
-
-def _hasten(deliveries: DeliveryQuerySet) -> int:
-    return (
-        deliveries.open()
-        .filter(lease_token=None, available_at__gt=DatabaseNow())
-        .update(available_at=DatabaseNow())
-    )
+        return store_for().retry_now(_deliveries(endpoint))
 
 
 def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
@@ -386,7 +378,7 @@ def _mark_due(endpoint: Endpoint, *, ends_wait: bool = False) -> None:
     _after_commit(partial(Schedule().mark_due, [endpoint.pk], ends_wait=ends_wait))
 
 
-def _after_commit(work: Callable[[], None]) -> None:
+def _after_commit(work: Callable[[], object]) -> None:
     """Run the function after the commit, in the tenant that is active now.
 
     An error is only logged, because the change has been committed and the senders' next scan will notice it.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any, Final
 
 from django.db import connections, models
@@ -11,7 +10,7 @@ from django.db.models.functions import Coalesce, Greatest
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.parking import is_parked
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint
 
@@ -40,13 +39,6 @@ _ERROR: Final = Case(
     default=Value(""),
     output_field=models.TextField(),
 )
-# A pause moves available_at thousands of years into the future.
-_NEXT_ATTEMPT: Final = Case(
-    When(
-        _HAS_FAILED & Q(available_at__lt=DatabaseNow() + timedelta(days=36_500)),
-        then=Greatest("available_at", Coalesce("destination__not_before", "available_at")),
-    )
-)
 
 
 def events_of(endpoint: Endpoint) -> QuerySet[Any, Any]:
@@ -57,9 +49,11 @@ def events_of(endpoint: Endpoint) -> QuerySet[Any, Any]:
     ``finished_at``. ``status`` is ``waiting``, ``retrying``, ``delivered``, ``missed`` or ``cancelled``.
     """
     stored = ("message_id", "topic", "created_at", "attempts", "finished_at")
+    due = Greatest("available_at", Coalesce("destination__not_before", "available_at"))
+    next_attempt = Case(When(_HAS_FAILED & ~is_parked(), then=due))
     # After values(), an annotation may take the name of a column. Later filters then use the annotation.
     rows = _deliveries(endpoint).order_by("-id").values(*stored)
-    shown: QuerySet[Any, Any] = rows.annotate(error=_ERROR, next_attempt_at=_NEXT_ATTEMPT)
+    shown: QuerySet[Any, Any] = rows.annotate(error=_ERROR, next_attempt_at=next_attempt)
     shown = shown.annotate(status=_STATUS)
     return shown.values_list(*stored, "status", "error", "next_attempt_at", named=True)
 

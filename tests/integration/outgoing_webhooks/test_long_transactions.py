@@ -36,7 +36,8 @@ def test_events_are_sent_while_endpoints_are_being_changed(endpoint, receiver):
     assert not Attempt.objects.filter(endpoint_id=deleted.pk).exists()
     del receiver.answers["/changed"]
     webhooks.resume_endpoint(changed)
-    assert send() == 2  # The test event, and the one that was to be sent again.
+    # The test event, the one that was to be sent again, and the one that failed at the old URL.
+    assert send() == 3
 
 
 def test_a_sender_finishes_a_deletion_whose_process_ended_after_the_commit(endpoint):
