@@ -119,6 +119,10 @@ class PlaintextFound(EncryptionError):
     """
 
 
+class ValueWouldChange(EncryptionError, ValueError):
+    """Encrypting an existing value with this field would change it. The value was not written."""
+
+
 class StillInUse(EncryptionError):
     """The key cannot be destroyed because stored values still use it. Re-encrypt them first."""
 

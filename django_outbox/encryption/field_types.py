@@ -24,6 +24,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import compat
+from django_outbox.encryption.exceptions import ValueWouldChange
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.guards.overwrites import has_mask
 from django_outbox.encryption.masking import MASK
@@ -105,11 +106,18 @@ class EncryptedIntegerField(EncryptedField, models.IntegerField):
         return int(plaintext)
 
 
+class _ExistingDecimal(decimal.Decimal):
+    """A number that was stored before its field was encrypted, and that has too many places."""
+
+    __slots__ = ()
+
+
 class EncryptedDecimalField(EncryptedField, models.DecimalField):
     """An encrypted ``DecimalField``.
 
     Values are rounded half up to ``decimal_places``, as in PostgreSQL and MySQL: 1.005 becomes
-    1.01.
+    1.01. A value that was stored as plaintext or by another library is never rounded: encrypting it
+    raises ``ValueWouldChange`` instead.
     """
 
     description = _("Encrypted decimal number")
@@ -130,6 +138,12 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):
             raise ValueError(
                 f"{self.seal_context}: not a number of at most {self.max_digits} digits."
             )
+        if isinstance(value, _ExistingDecimal) and decimal.Decimal(text) != value:
+            raise ValueWouldChange(
+                f"the stored number has more than {self.decimal_places} decimal places, and would"
+                " be rounded. Raise decimal_places, or assign the rounded number yourself.",
+                place=self.seal_context,
+            )
         # Store negative zero as zero.
         return text.lstrip("-") if number.is_zero() or not text.strip("-0.") else text
 
@@ -139,6 +153,12 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):
             return decimal.Decimal(plaintext.decode())
         except decimal.DecimalException:
             raise ValueError from None
+
+    def from_clear(self, text: str) -> Any:
+        """Parse an unencrypted number, and mark it if saving would round it."""
+        number = super().from_clear(text)
+        has_more_places = number.is_finite() and -number.as_tuple().exponent > self.decimal_places
+        return _ExistingDecimal(number) if has_more_places else number
 
 
 class EncryptedBooleanField(EncryptedField, models.BooleanField):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ast import literal_eval
+from decimal import Decimal
 from io import StringIO
 
 import pytest
@@ -12,7 +13,7 @@ from django.core.management import CommandError, call_command
 
 from django_outbox.encryption import EncryptedTextField, Undecryptable, rotation, stored_values
 from django_outbox.encryption.decryptors import EncryptedModelFields, FernetEncryptedFields
-from django_outbox.encryption.exceptions import DecryptionFailed, PlaintextFound
+from django_outbox.encryption.exceptions import DecryptionFailed, PlaintextFound, ValueWouldChange
 from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import put_stored, stored
@@ -208,3 +209,26 @@ def test_the_commands_output_cannot_control_the_terminal(database, monkeypatch):
         reencrypt(errors=errors)
     assert all(line.isprintable() and "[2J" in line for line in errors.getvalue().splitlines())
     assert errors.getvalue()
+
+
+def test_a_float_is_not_rounded_on_its_way_into_a_decimal_field(database, previously):
+    old = FernetEncryptedFields()
+    previously(Everything, "decimal", old)
+    long, short = Everything.objects.create(), Everything.objects.create()
+    token = old.fernet().encrypt(b"52.520008").decode()
+    put_stored(long, "decimal", token)
+    put_stored(short, "decimal", old.fernet().encrypt(b"1.5000000").decode())
+    errors = StringIO()
+    with pytest.raises(CommandError):
+        reencrypt("encryptionapp.everything.decimal", errors)
+    assert "decimal_places" in errors.getvalue()
+    assert "52.5" not in errors.getvalue()
+    assert stored(short, "decimal").startswith("ob1.")
+    long.refresh_from_db()
+    assert long.decimal == Decimal("52.520008")
+    with pytest.raises(ValueWouldChange):
+        long.save()
+    assert stored(long, "decimal") == token
+    long.decimal = round(long.decimal, 2)
+    long.save()
+    reencrypt("encryptionapp.everything.decimal")
